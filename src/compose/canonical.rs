@@ -267,6 +267,7 @@ fn protection(Service { protection, address, .. }: &Service) -> Value {
         "log_quorum": protection.log_quorum,
         "timeout": protection.timeout.map(format_duration),
         "cpu": protection.cpu,
+        "verify_outputs": protection.verify_outputs,
         "avoid": protection.avoid,
         "require": protection.require,
         "vm": protection.vm,

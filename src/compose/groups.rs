@@ -162,7 +162,7 @@ fn merged(members: &[&Service], refuse: &impl Fn(&str, &str, String)) -> Protect
     }
     let mut all = Protection::default();
     for Service { name, protection, .. } in members {
-        let Protection { backups, log_quorum, timeout, cpu, avoid, require, vm } = protection;
+        let Protection { backups, log_quorum, timeout, cpu, verify_outputs, avoid, require, vm } = protection;
         let labels =
             require.iter().any(|(label, value)| all.require.entry(label.clone()).or_insert(value.clone()) != value);
         for (key, differs) in [
@@ -170,6 +170,7 @@ fn merged(members: &[&Service], refuse: &impl Fn(&str, &str, String)) -> Protect
             ("log_quorum", merge(&mut all.log_quorum, log_quorum)),
             ("timeout", merge(&mut all.timeout, timeout)),
             ("cpu", merge(&mut all.cpu, cpu)),
+            ("verify_outputs", merge(&mut all.verify_outputs, verify_outputs)),
             ("vm", merge(&mut all.vm, vm)),
             ("require", labels),
         ] {

@@ -75,6 +75,10 @@ fn read_macvlan(network: &Field<'_>) -> Macvlan {
         network.refuse("a `macvlan` network needs its `parent` in `driver_opts`");
     }
     for pool in network.section("ipam").iter().flat_map(|ipam| ipam.list("config")) {
+        for key in ["ip_range", "aux_addresses"] {
+            given(&pool, key)
+                .inspect(|it| it.warn("ignored: a service without `ipv4_address` asks the LAN's DHCP server"));
+        }
         let Some(subnet) = pool.require("subnet") else { continue };
         if subnet.node.text().is_some_and(|text| text.contains(':')) {
             subnet.warn("ignored: IPv6 addresses come from the LAN's router");

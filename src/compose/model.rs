@@ -323,6 +323,8 @@ pub struct Protection {
     pub timeout: Option<Duration>,
     /// The value of `--cpu`, as written.
     pub cpu: Option<String>,
+    /// Whether it has `--verify-outputs`.
+    pub verify_outputs: Option<bool>,
     /// Other enabled services whose hosts it avoids.
     pub avoid: Vec<String>,
     /// Labels that its hosts must have.

@@ -13,6 +13,8 @@ pub(crate) fn read(owner: &Field<'_>, mut protection: Protection, names: &Names<
     protection.log_quorum = log_quorum.or(protection.log_quorum);
     protection.timeout = field.get("timeout").and_then(|field| field.duration()).or(protection.timeout);
     protection.cpu = field.string("cpu").or(protection.cpu);
+    protection.verify_outputs =
+        field.get("verify_outputs").and_then(|field| field.boolean()).or(protection.verify_outputs);
     protection.vm = field.get("vm").and_then(|field| field.name()).or(protection.vm);
     for item in field.list("avoid") {
         let name = item.text().filter(|name| names.is_enabled(name, &item) == Some(true));

@@ -57,6 +57,7 @@ fn nearest(error: PairError) -> HostError {
         PairError::Host(error) => error,
         PairError::Machine(error) => HostError::Machine(error.into()),
         PairError::Target(error) => RestoreError::Machine(error.into()).into(),
+        PairError::CannotVerify => HostError::System { what: "verify outputs", source: io::Error::other(error) },
         PairError::StockKernel(why) => {
             HostError::System { what: "run a stock kernel (--kernel)", source: io::Error::other(why) }
         }

@@ -70,7 +70,7 @@ pub fn boot(name: &str, launch: &Launch, disk: Option<&DiskPort>, unkept: Unkept
         net: net.map(|net| net.card(name)),
         disk: disk.map(DiskPort::config),
         root,
-        cpuid: processor(launch)?,
+        cpuid: processor(launch, Revision::CURRENT)?,
         image,
     };
     // Loading is tried here, where the message can name the image. A stock kernel's has been tried already.
@@ -121,8 +121,8 @@ fn linux_command_line(
     format!("hz=100{addresses}{lan}{eof}{exec} {}", linux.command_line)
 }
 
-/// The CPUID of a launch on this host.
-fn processor(launch: &Launch) -> anyhow::Result<Vec<CpuidLeaf>> {
+/// The CPUID of a launch on this host, with this `revision` unless it needs another.
+pub(crate) fn processor(launch: &Launch, revision: Revision) -> anyhow::Result<Vec<CpuidLeaf>> {
     let host = vcpu::host_cpuid()?;
     let offered = cpuid::offered(&host);
     let cpu = match launch.processor {
@@ -133,7 +133,7 @@ fn processor(launch: &Launch) -> anyhow::Result<Vec<CpuidLeaf>> {
     ensure!(offered.covers(cpu), "--cpu {cpu}: this host has only {offered}");
     Ok(match launch.guest.is_stock() {
         true => stock::template(&host, cpu),
-        false => cpuid::template_for(&host, cpu, Revision::CURRENT),
+        false => cpuid::template_for(&host, cpu, revision),
     })
 }
 

@@ -12,6 +12,8 @@
 //! Up to Ready the primary does not depend on this backup, so a backup that loses its primary there only connects
 //! again. From Following on it may have to take over. A backup that suspects its primary closes the connection *before*
 //! it asks the arbiter, and acknowledges nothing after that.
+//!
+//! In a verified pair it acknowledges only what it has executed, and a divergence leads from Following to Asking.
 
 use super::claim::{Answer, Election, Outcome};
 use super::common::{Replica, ReplicaCommon};
@@ -19,7 +21,7 @@ use super::fence::Fence;
 use super::input::Input;
 use super::message::{self, Envelope, Goodbye, Hello, Kind, Message, Refusal, Role};
 use super::phase::Phase;
-use super::{Identity, Method, Settings, StopReason, Suspicion, Violation};
+use super::{Identity, Method, Pairing, Settings, StopReason, Suspicion, Violation};
 use std::sync::Arc;
 
 mod end;
@@ -39,6 +41,10 @@ pub struct Backup {
     reported: bool,
     /// The primary has handed over: the next generation is won for a pair in which the old primary is the backup.
     handover: bool,
+    /// In a verified pair: something waits until the entries below this number are executed.
+    awaited: Option<u64>,
+    /// In a verified pair: its divergence, which is the reason to stop if the primary wins.
+    divergence: Option<StopReason>,
 }
 
 impl Replica for Backup {
@@ -65,8 +71,8 @@ impl Replica for Backup {
                     out.push(self.send(Message::Welcome));
                 }
             }
-            Input::Executed { entries, sent_at } => self.on_executed(entries, sent_at),
-            Input::Diverged { entry, text } => self.on_diverged(entry, &text, out),
+            Input::Executed { entries, sent_at } => self.on_executed(entries, sent_at, out),
+            Input::Diverged { entry, text } => self.on_diverged(now, entry, &text, out),
             Input::WentLive { entries } => self.on_went_live(now, entries, out),
             Input::GuestEnded => {
                 self.common.ended = self.has_machine();
@@ -84,6 +90,10 @@ impl Replica for Backup {
             | Input::Parked => {}
         }
         self.on_time(now, out);
+    }
+
+    fn set_pairing(&mut self, pairing: Pairing) {
+        self.common.pairing = pairing;
     }
 
     fn next_deadline(&self) -> Option<u64> {
@@ -128,7 +138,7 @@ impl Backup {
     /// A backup that has executed every log entry.
     pub(super) fn with(common: ReplicaCommon, state: State) -> Self {
         let common = ReplicaCommon { executed: common.entries, ..common };
-        Backup { state, common, executed_sent_at: 0, reported: true, handover: false }
+        Backup { state, common, executed_sent_at: 0, reported: true, handover: false, awaited: None, divergence: None }
     }
 
     /// The current state.
@@ -178,12 +188,24 @@ impl Backup {
         if joins { self.common.settings.patience_ns() } else { self.common.settings.timeout_ns }
     }
 
-    fn on_executed(&mut self, entries: u64, sent_at: u64) {
-        if self.has_machine() {
-            self.common.executed = self.common.executed.max(entries).min(self.common.entries);
-            self.executed_sent_at = self.executed_sent_at.max(sent_at);
-            self.reported = false;
+    /// The primary waits until the entries below this number are [executed](Input::Executed).
+    #[doc(hidden)]
+    pub fn awaited(&self) -> Option<u64> {
+        self.awaited
+    }
+
+    fn on_executed(&mut self, entries: u64, sent_at: u64, out: &mut Vec<Action>) {
+        if !self.has_machine() {
+            return;
         }
+        let before = self.common.executed;
+        self.common.executed = before.max(entries).min(self.common.entries);
+        self.executed_sent_at = self.executed_sent_at.max(sent_at);
+        self.reported = false;
+        if self.awaited.is_some() && self.state == State::Following && self.common.executed > before {
+            self.send_ack(out);
+        }
+        self.awaited.take_if(|end| *end <= self.common.executed);
     }
 
     fn on_connected(&mut self, now: u64, out: &mut Vec<Action>) {
@@ -256,7 +278,9 @@ impl Backup {
                     self.common.entries += u64::from(count);
                     // Replay first: an acknowledged entry must already be with the vCPU.
                     out.push(Action::Replay { first, count, log, sent_at });
-                    if self.state == State::Following && is_awaited {
+                    if is_awaited && self.common.is_verified() {
+                        self.awaited = Some(self.common.entries);
+                    } else if is_awaited && self.state == State::Following {
                         self.send_ack(out);
                     }
                 } else {
@@ -366,7 +390,7 @@ impl Backup {
     }
 
     fn on_hello(&mut self, now: u64, generation: u64, hello: Box<Hello>, out: &mut Vec<Action>) {
-        if let Some(refusal) = hello.mismatch(&self.common.me, Role::Primary) {
+        if let Some(refusal) = self.common.mismatch(&hello, Role::Primary) {
             return self.refuse(refusal, out);
         }
         if generation == 0 {
@@ -390,7 +414,9 @@ impl Backup {
     }
 
     fn send_ack(&mut self, out: &mut Vec<Action>) {
-        let (received, executed) = (self.common.entries, self.common.executed);
+        let executed = self.common.executed;
+        // The primary holds outputs, a switch and the guest's end until their entries count as received.
+        let received = if self.common.is_verified() { executed } else { self.common.entries };
         let (executed_sent_at, received_sent_at) = (self.executed_sent_at, self.common.sent_at);
         out.push(self.send(Message::Ack { received, executed, executed_sent_at, received_sent_at }));
         self.reported = true;
@@ -427,7 +453,7 @@ impl Backup {
         self.common.generation = 0;
         (self.common.entries, self.common.executed, self.common.left) = (0, 0, 0);
         (self.common.sent_at, self.executed_sent_at) = (0, 0);
-        (self.reported, self.common.ended) = (true, false);
+        (self.reported, self.common.ended, self.awaited) = (true, false, None);
     }
 
     fn ask_for_the_next(&mut self, out: &mut Vec<Action>) {
@@ -448,7 +474,10 @@ impl Backup {
                 self.common.generation = generation;
                 self.ask_for_the_next(out);
             }
-            Outcome::Lost { generation, holder } => self.stop(StopReason::Lost { generation, holder }, out),
+            Outcome::Lost { generation, holder } => {
+                let reason = self.divergence.take().unwrap_or(StopReason::Lost { generation, holder });
+                self.stop(reason, out);
+            }
             Outcome::Pending => {}
         }
     }

@@ -100,6 +100,11 @@ impl Election {
         Self::after_with(generation, None)
     }
 
+    /// Like [`after`](Self::after), but the claim is first made at `at`, ns.
+    pub(crate) fn later(generation: u64, at: u64) -> Self {
+        Election { again_at: Some(at), ..Self::after(generation).0 }
+    }
+
     /// For the generation after `generation`, whose holder has handed over and will share the next one.
     pub fn after_with(generation: u64, shared_with: Option<u64>) -> (Self, Question) {
         let (expected, generation) = (Some(generation), generation.saturating_add(1));

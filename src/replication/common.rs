@@ -6,9 +6,9 @@
 
 use super::input::Input;
 use super::link::ChannelState;
-use super::message::{Envelope, Hello, Kind, Message};
+use super::message::{Envelope, Hello, Kind, Message, Refusal, Role};
 use super::phase::Phase;
-use super::{Identity, Settings};
+use super::{Identity, Pairing, Settings};
 use std::sync::Arc;
 
 /// The common part of [`Primary`](super::primary::Primary) and [`Backup`](super::backup::Backup).
@@ -38,6 +38,7 @@ pub struct ReplicaCommon {
     pub(super) ended: bool,
     /// The operator wanted to stop the machine while the roles changed.
     pub(super) stop_requested: bool,
+    pub(super) pairing: Pairing,
 }
 
 /// The state machine of either role, as its driver uses it.
@@ -48,6 +49,10 @@ pub trait Replica {
     /// Handles one event at `now` (ns of a local clock that never goes back and also runs while the host sleeps) and
     /// appends the resulting actions in order.
     fn on(&mut self, now: u64, input: Input, out: &mut Vec<Self::Action>);
+
+    /// Sets how it works with the peer whose hello comes next. Both replicas must get the same value.
+    #[doc(hidden)]
+    fn set_pairing(&mut self, _pairing: Pairing) {}
 
     /// When to call [`on`](Self::on) with [`Input::Tick`] at the latest, ns.
     fn next_deadline(&self) -> Option<u64>;
@@ -75,12 +80,29 @@ impl ReplicaCommon {
             sent_at: 0,
             ended: false,
             stop_requested: false,
+            pairing: Pairing::Equal,
         }
     }
 
     /// The protocol's parameters.
     pub fn settings(&self) -> &Settings {
         &self.settings
+    }
+
+    /// Whether the backup acknowledges only what it has reproduced.
+    #[doc(hidden)]
+    pub fn is_verified(&self) -> bool {
+        self.pairing == Pairing::Verified
+    }
+
+    /// Why this replica, which needs a peer in `role`, cannot work with the sender.
+    pub(super) fn mismatch(&self, hello: &Hello, role: Role) -> Option<Refusal> {
+        match self.pairing {
+            Pairing::Equal => hello.mismatch(&self.me, role),
+            Pairing::Checkpoints | Pairing::Verified => {
+                Hello { cpu: self.me.cpu().into(), ..hello.clone() }.mismatch(&self.me, role)
+            }
+        }
     }
 
     /// Puts `message` into an envelope with the generation that this replica holds or shares.

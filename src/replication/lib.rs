@@ -66,6 +66,18 @@ pub fn cpus_match(one: &str, other: &str, any_model: bool) -> bool {
     one.split(ignored).next() == other.split(ignored).next()
 }
 
+/// Why a pair can trust its backup to continue what the primary has shown.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Pairing {
+    /// The processors [match](cpus_match), so the backup will reproduce the log.
+    Equal,
+    /// The backup executes nothing, so any processor will do.
+    Checkpoints,
+    /// The backup acknowledges only what it has reproduced. After a divergence it can still take over from there.
+    Verified,
+}
+
 /// A name in an [`Identity`] is not valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the {which} must have 1 to {MAX_NAME} bytes, no control characters, and for a VM no `/`")]

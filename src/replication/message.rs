@@ -162,7 +162,8 @@ pub enum Message {
     },
     /// Backup to primary: what it has received and what it has executed.
     Ack {
-        /// Entries that the backup has in memory. It replays them all before it goes live.
+        /// Entries that the backup has in memory. It replays them all before it goes live. In a verified pair:
+        /// only those that it has executed.
         received: u64,
         /// Entries its vCPU has passed.
         executed: u64,
@@ -358,7 +359,8 @@ impl fmt::Display for Refusal {
                 write!(
                     f,
                     "CPU kind `{theirs}` meets `{ours}`; a pair must have one kind: the same model, or the same vendor \
-                     with --allow-other-cpu on both hosts"
+                     with --allow-other-cpu on both hosts. Or boot the guest with --any-cpu, as agents do, and without \
+                     --release-on quorum"
                 )
             }
             Refusal::Times { heartbeat_ns, timeout_ns } => {

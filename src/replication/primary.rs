@@ -34,7 +34,7 @@ use super::lease::Lease;
 use super::link;
 use super::message::{self, Envelope, Hello, Message, Refusal, Role};
 use super::phase::Phase;
-use super::{Identity, Method, Settings, StopReason, Suspicion, Violation};
+use super::{Identity, Method, Pairing, Settings, StopReason, Suspicion, Violation};
 use std::sync::Arc;
 use switch::Switch;
 
@@ -124,6 +124,10 @@ impl Replica for Primary {
             Input::Loaded | Input::Executed { .. } | Input::Diverged { .. } | Input::WentLive { .. } => {}
         }
         self.on_time(now, out);
+    }
+
+    fn set_pairing(&mut self, pairing: Pairing) {
+        self.common.pairing = pairing;
     }
 
     fn next_deadline(&self) -> Option<u64> {
@@ -286,7 +290,7 @@ impl Primary {
     }
 
     fn on_hello(&mut self, now: u64, hello: Box<Hello>, out: &mut Vec<Action>) {
-        if let Some(refusal) = hello.mismatch(&self.common.me, Role::Backup) {
+        if let Some(refusal) = self.common.mismatch(&hello, Role::Backup) {
             return self.refuse(refusal, out);
         }
         match &self.state {

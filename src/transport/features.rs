@@ -39,6 +39,7 @@ declare! {
         FILES_IN_VOLUMES = "files-in-volumes", "files inside volumes";
         COMPOSE = "compose-service", "Compose";
         PODS = "pod", "services that share a VM";
+        ANY_CPU = "any-cpu", "pairs of different processors";
     }
     OF_REPLICAS {
         NEW_CHECKPOINTS = "new-checkpoints", "checkpoints on demand";
@@ -47,6 +48,7 @@ declare! {
     OF_NODES {
         SNAPSHOT_INCREMENTS = "snapshot-increments", "increments of snapshots";
         RESERVATIONS = "reservations", "early writes to volumes";
+        PORTABLE_GUESTS = "portable-guests", "guests that run on any processor";
     }
 }
 

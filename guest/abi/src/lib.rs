@@ -7,6 +7,8 @@
 #![no_std]
 
 pub mod exec;
+#[doc(hidden)]
+pub mod flags;
 pub mod inquiry;
 
 /// Port numbers (I/O space).
@@ -138,6 +140,10 @@ pub mod pv {
     /// or replays the machine may read it now. This does not change the machine's state.
     pub const INCIDENT: u64 = 0x0c0;
 
+    /// write u64: the virtual address of a [thread](super::thread). The log gets its status flags, and a replay
+    /// takes them from there. Machines before revision 6 ignore it.
+    #[doc(hidden)]
+    pub const LOG_FLAGS: u64 = 0x0c8;
     /// write u64: the guest-physical address of a page, plus the number of pages that follow it. If all of them are in
     /// RAM and none is the safepoint page, they become zero, and the host frees their memory. Before the guest uses one
     /// as a page table, it must write all of it. read u64: [`DISCARD_MOST_PAGES`]; older machines answer with all ones.
@@ -176,6 +182,9 @@ pub mod cpu {
         pub const AVX: u32 = 4;
         /// The three components of AVX-512.
         pub const AVX512: u32 = 0xe0;
+        /// Their bytes in the machine's layout, which is Intel's.
+        #[doc(hidden)]
+        pub const AVX512_BYTES: core::ops::Range<usize> = 1088..2688;
     }
 
     /// What is known of a host.
@@ -184,6 +193,9 @@ pub mod cpu {
         pub const SOFTWARE: u32 = 1;
         /// It runs guests on the efficiency cores of a hybrid processor.
         pub const EFFICIENCY_CORES: u32 = 2;
+        /// The guest may move to any processor and back end: the machine has revision 6 or later.
+        #[doc(hidden)]
+        pub const ANY: u32 = 4;
     }
 
     /// A hint in `rsi` at a load of CR3: no present entry of that address space has changed since its last load. A host
@@ -360,6 +372,16 @@ pub mod safepoint {
     /// Offset of a word (u64) that the host sets while the [time record](super::time) may be old. A safepoint before a
     /// read of the record then rings the doorbell, as it does at the limit, and the host updates the record.
     pub const TIME_IS_OLD: u64 = 72;
+    /// Offset of a byte that is 1 if a guest from a host without hardware virtualisation now has a real TLB. This and
+    /// the next two differ between hosts, so they must leave no trace in the guest.
+    #[doc(hidden)]
+    pub const HAS_TLB: u64 = 80;
+    /// Offset of a byte with the guest's [components](super::cpu::state) that this host lacks.
+    #[doc(hidden)]
+    pub const MISSING_COMPONENTS: u64 = 81;
+    /// Offset of the number of bytes (u16) by which this host's XSAVE stores AVX-512 earlier than the machine's layout.
+    #[doc(hidden)]
+    pub const AVX512_SHIFT: u64 = 82;
     /// Offset of the count (u64) of the last such safepoint. The guest only writes it.
     pub const TIME_READ: u64 = 8;
     /// Offset of a time of the clock (u64) at which the guest wants an extra tick; all ones: none. The guest only writes

@@ -98,6 +98,8 @@ core::arch::global_asm!(
     cpuid = sym trap::cpuid,
     preempt = sym resume::preempt,
     trap = sym trap::trap,
+    emulation = sym trap::emulation,
+    scratch_mark = const arch::entry::SCRATCH_MARK,
 );
 
 const DEVICES: sched::Devices = sched::Devices {

@@ -3,12 +3,13 @@
 use linux_raw_sys::general::{
     FPE_FLTDIV, FPE_FLTINV, FPE_FLTOVF, FPE_FLTRES, FPE_FLTUND, SIGBUS, SIGFPE, SIGILL, SIGSEGV, SIGTRAP,
 };
+use lockstep_rewriter::Transcendental;
 use lockstep_runtime::safepoint;
 
 use crate::arch::entry::{self, Registers};
 use crate::errno::{EACCES, EFAULT, ENOMEM, ENXIO};
 use crate::exec::emulate::{self, emulate};
-use crate::exec::{generated, stubs, vdso};
+use crate::exec::{generated, stubs, vdso, x87};
 use crate::memory::fault::{self, Intent};
 use crate::memory::page_map::is_program;
 use crate::memory::{self, Code};
@@ -52,6 +53,26 @@ pub extern "C" fn cpuid(registers: &mut Registers) {
     emulate::cpuid(registers);
     resume::leave(registers);
     resume::returns();
+}
+
+/// `entry.s` calls this for a stub that saves a program the exception of a replaced instruction.
+pub extern "C" fn emulation(registers: &mut Registers) {
+    safepoint();
+    compute_x87(registers);
+    resume::leave(registers);
+    resume::returns();
+}
+
+/// Executes the next instruction, if it is a replaced one of the x87.
+fn compute_x87(registers: &mut Registers) -> bool {
+    let Some(instruction) = memory::user::get(registers.rip).ok().and_then(Transcendental::decode) else {
+        return false;
+    };
+    match x87::execute(instruction, &thread::current().float) {
+        Ok(()) => registers.rip += 2,
+        Err(x87::PendingException) => send_signal(registers, X87_ERROR),
+    }
+    true
 }
 
 /// The timer has interrupted a program.
@@ -117,7 +138,7 @@ fn handle(registers: &mut Registers, error: u64) {
         && let Some(copy) = stubs::copy_of(registers.rip)
     {
         copy
-    } else if matches!(vector, INVALID_OPCODE | GENERAL_PROTECTION) && emulate(registers) {
+    } else if matches!(vector, INVALID_OPCODE | GENERAL_PROTECTION) && (emulate(registers) || compute_x87(registers)) {
         registers.rip
     } else {
         let again = stubs::leave(registers);

@@ -5,8 +5,8 @@
 //! | --- | --- |
 //! | `syscall` | a jump into the kernel, which is in the same address space |
 //! | `rdtsc`, `cpuid`, … : their results are not in the log | an invalid opcode of the same length: [`Trapped`] |
-//! | `xsave` | the same for the announced components only, and then its header marks them as in use |
-//! | `fnstenv`, `fnsave`, `fxsave` | the same, and then the x87 instruction and data pointers are zero |
+//! | `xsave`, `xrstor` | the same for the announced components only, which the header marks as in use |
+//! | `fnstenv`, `fnsave`, `fxsave` | the same, and then the x87's pointers and other bytes that show the host are fixed |
 //! | backward jumps, indirect jumps, calls that may recurse | the same, with a *safepoint* before them |
 //!
 //! No instruction changes its address, and nothing is pushed on the stack. Near each site, one or two instructions become
@@ -46,6 +46,7 @@ extern crate alloc;
 extern crate self as lockstep_rewriter;
 
 mod anchors;
+mod approximation;
 mod branches;
 mod detour;
 mod elf;
@@ -70,6 +71,7 @@ mod stubs;
 mod targets;
 #[cfg(test)]
 mod tests;
+mod transcendental;
 mod trapped;
 pub mod unrewritten;
 mod unroll;
@@ -78,6 +80,8 @@ use alloc::vec::Vec;
 pub use elf::Error;
 use functions::Function;
 pub use origins::Origins;
+#[doc(hidden)]
+pub use transcendental::Transcendental;
 pub use trapped::Trapped;
 
 /// Addresses that the rewritten code uses. All but the doorbell are below 2 GiB.
@@ -129,6 +133,9 @@ pub mod scratch {
     pub const BORROWED: [u32; 3] = [REGISTER, FLAGS, RESUME];
     /// Size of all words, in bytes.
     pub const SIZE: u32 = 32;
+    /// Only for lockstep's kernel: 32 more bytes, aligned, for a vector register.
+    #[doc(hidden)]
+    pub const VECTOR: u32 = SIZE;
 }
 
 /// The result: changes for an image.
@@ -216,17 +223,27 @@ pub fn rewrite(file: &[u8], targets: &Targets) -> Result<Option<Rewritten>, Erro
 /// # Errors
 /// As for [`rewrite`].
 pub fn rewrite_with(file: &[u8], targets: &Targets, machine: &Machine) -> Result<Option<Rewritten>, Error> {
-    rewrite_with_counter(file, targets, machine, None)
+    rewrite_extended(file, targets, machine, None)
 }
 
-/// Like [`rewrite_with`], with a routine for `rdtsc` that is copied into the stubs, and reached by a jump where there is
-/// room for one. It sets `rax` and `rdx`, and continues where `rdx` pointed, or at [`scratch::RESUME`] after a tick.
+/// What lockstep's kernel offers beyond a [`Machine`].
 #[doc(hidden)]
-pub fn rewrite_with_counter(
+#[derive(Clone, Copy)]
+pub struct Extensions<'a> {
+    /// A routine for `rdtsc` that is copied into the stubs, and reached by a jump where there is room for one. It sets
+    /// `rax` and `rdx`, and continues where `rdx` pointed, or at [`scratch::RESUME`] after a tick.
+    pub counter: &'a [u8],
+    /// An entry like [`Targets::preempt`], at which [`scratch::RESUME`] points to a replaced [`Transcendental`].
+    pub emulation: u32,
+}
+
+/// Like [`rewrite_with`]. With `extensions`, it also replaces the approximate and transcendental instructions.
+#[doc(hidden)]
+pub fn rewrite_extended(
     file: &[u8],
     targets: &Targets,
     machine: &Machine,
-    counter: Option<&[u8]>,
+    extensions: Option<Extensions>,
 ) -> Result<Option<Rewritten>, Error> {
     let image = elf::Image::read(file)?;
     let listed = functions::find(&image);
@@ -237,7 +254,7 @@ pub fn rewrite_with_counter(
         return if image.go_table.is_some() { Err(Error::GoTable) } else { Ok(None) };
     }
     (found.calls, found.leads) = Default::default();
-    Ok(Some(sites::rewrite(&image, &mut found, &recursive, targets, machine, counter)?))
+    Ok(Some(sites::rewrite(&image, &mut found, &recursive, targets, machine, extensions)?))
 }
 
 /// Adds the code that the tables do not list, and returns it. Unless that is nearly all of the file, it is hand-written

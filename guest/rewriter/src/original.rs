@@ -1,8 +1,7 @@
 //! The instructions of a program, and which of them do the same in a stub.
 
-use crate::Trapped;
 use crate::elf::Image;
-use crate::state::Save;
+use crate::scan::kind_of;
 use core::ops::{Deref, Range};
 use iced_x86::{Decoder, DecoderOptions, FlowControl, Instruction, Register};
 
@@ -84,7 +83,7 @@ impl<'a> Original<'a> {
     pub fn is_movable(&self, image: &Image) -> bool {
         match self.flow_control() {
             FlowControl::Next | FlowControl::IndirectBranch => {
-                let needs_patch = Save::of(self.code()).is_some() || Trapped::of(self).is_some();
+                let needs_patch = kind_of(self).is_some();
                 !needs_patch && self.has_operand_in_reach(image) && !self.code.starts_with(SIGNAL_RETURN)
             }
             _ => (self.is_jcc_short_or_near() || self.is_jmp_short_or_near()) && self.has_target_in_reach(image),

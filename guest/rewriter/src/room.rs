@@ -3,6 +3,7 @@
 //!
 //! A window lies within one page, so that the kernel can take back the patches of a page that becomes writable.
 
+use crate::approximation::is_approximation;
 use crate::detour::Detour;
 use crate::elf::Image;
 use crate::original::Original;
@@ -72,7 +73,14 @@ impl<'a> Room<'a> {
         // All but padding is a target if it follows a jump.
         let is_usable =
             |one: &Original| self.may_move(one) && (first.falls_through() || one.mnemonic() == Mnemonic::Nop);
-        let second = Original::at(self.image, first.next_ip()).filter(is_usable);
+        // Vector code often has several in a row, and they share a stub.
+        let is_sibling = |one: &Original| {
+            is_approximation(first)
+                && is_approximation(one)
+                && self.is_free(one)
+                && one.has_operand_in_reach(self.image)
+        };
+        let second = Original::at(self.image, first.next_ip()).filter(|one| is_usable(one) || is_sibling(one));
         let detour = self.detour(first, second.as_ref())?;
         let range = first.ip()..detour.covered.and(second).unwrap_or(*first).next_ip();
         is_in_one_page(&range).then_some(Window { detour, range })

@@ -1,5 +1,6 @@
 //! The first pass: decodes every function once, and collects data for the second pass.
 
+use crate::approximation::is_approximation;
 use crate::branches::{BranchKind, Branches};
 use crate::elf::{Error, Image};
 use crate::functions::Function;
@@ -33,6 +34,12 @@ pub enum Kind {
     Trapped {
         may_move: bool,
     },
+    /// See [`approximation`](crate::approximation).
+    Approximation,
+    /// See [`Transcendental`](crate::Transcendental).
+    Transcendental {
+        may_move: bool,
+    },
     /// A direct jump or call that needs a safepoint on the way to its target.
     Jump,
     /// Another jump, which needs one before it.
@@ -45,7 +52,9 @@ impl PatchSite {
         let kind = match self.kind {
             Kind::SaveState { .. } => Kind::SaveState { may_move: false },
             Kind::Trapped { .. } => Kind::Trapped { may_move: false },
-            Kind::SystemCall | Kind::Jump | Kind::Place => return None,
+            Kind::Transcendental { .. } => Kind::Transcendental { may_move: false },
+            // An exception for each approximation would make a codec's inner loops a thousand times slower.
+            Kind::Approximation | Kind::SystemCall | Kind::Jump | Kind::Place => return None,
         };
         Some(PatchSite { kind, ..self })
     }
@@ -350,6 +359,15 @@ pub fn kind_of(instruction: &Instruction) -> Option<Kind> {
     match instruction.code() {
         Code::Syscall => Some(Kind::SystemCall),
         code if Save::of(code).is_some() => Some(Kind::SaveState { may_move: true }),
+        Code::F2xm1
+        | Code::Fyl2x
+        | Code::Fyl2xp1
+        | Code::Fpatan
+        | Code::Fptan
+        | Code::Fsincos
+        | Code::Fsin
+        | Code::Fcos => Some(Kind::Transcendental { may_move: true }),
+        _ if is_approximation(instruction) => Some(Kind::Approximation),
         _ => Trapped::of(instruction).map(|_| Kind::Trapped { may_move: true }),
     }
 }

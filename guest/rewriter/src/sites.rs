@@ -1,5 +1,6 @@
 //! The second pass: chooses a patch for each site, and generates it with its stub.
 
+use crate::approximation::is_approximation;
 use crate::detour::INVALID_OPCODES;
 use crate::elf::{Error, Image};
 use crate::liveness::{LOOK_AHEAD, Liveness};
@@ -9,7 +10,7 @@ use crate::room::{PAGE, Room, Window, is_in_one_page, may_skip};
 use crate::scan::{Found, Kind, PatchSite};
 use crate::state::Save;
 use crate::stubs::Stubs;
-use crate::{Machine, Patch, Rewritten, Statistics, Targets, Trapped};
+use crate::{Extensions, Machine, Patch, Rewritten, Statistics, Targets, Transcendental, Trapped};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -29,7 +30,10 @@ enum Work {
         resume: u64,
         entry: u32,
     },
-    SaveState,
+    /// Enters the kernel here for the [`Transcendental`] after the window.
+    Emulation(u32),
+    /// Replaces an instruction in the window whose result depends on the host.
+    Replacement,
     /// Runs the routine for the `rdtsc` in the window.
     Counter,
 }
@@ -37,9 +41,10 @@ enum Work {
 struct Rewriter<'a> {
     image: &'a Image<'a>,
     machine: &'a Machine<'a>,
-    /// The routine for `rdtsc`, and the address of its copy once that is needed.
-    counter: Option<&'a [u8]>,
+    extensions: Option<Extensions<'a>>,
+    /// The addresses of the routine for `rdtsc` and of the approximations' constants, once they are needed.
     counter_at: Option<u64>,
+    constants_at: Option<u64>,
     room: Room<'a>,
     liveness: Liveness,
     stubs: Stubs,
@@ -58,13 +63,14 @@ pub fn rewrite(
     recursive: &[PatchSite],
     targets: &Targets,
     machine: &Machine,
-    counter: Option<&[u8]>,
+    extensions: Option<Extensions>,
 ) -> Result<Rewritten, Error> {
     let stubs_at = image.end.next_multiple_of(PAGE);
     let mut rewriter = Rewriter {
         image,
         machine,
-        counter,
+        extensions,
+        constants_at: None,
         counter_at: None,
         room: Room::new(image, &found.reach, &mut found.targets),
         liveness: Liveness::new(),
@@ -96,7 +102,9 @@ impl<'a> Rewriter<'a> {
         let Some(one) = &Original::at(self.image, site.address) else { return };
         let done = match site.kind {
             Kind::Trapped { may_move } => return self.trap(one, may_move),
-            Kind::SaveState { may_move } => return self.save_state(one, may_move),
+            Kind::SaveState { may_move } => return self.replace(one, may_move),
+            Kind::Approximation => return self.approximation(one),
+            Kind::Transcendental { may_move } => return self.transcendental(one, may_move),
             Kind::SystemCall => self.add(self.room.before(one), Work::SystemCall { resume: one.next_ip() }),
             Kind::Jump if self.must_share_target(one, later) && self.safepoint_at_target(one) => true,
             Kind::Jump => {
@@ -118,11 +126,13 @@ impl<'a> Rewriter<'a> {
             return self.statistics.suspects += 1;
         };
         self.statistics.trapped += 1;
-        if let Some(routine) = self.counter.filter(|_| may_move && Trapped::decode_clock(one.bytes()).is_some()) {
+        if let Some(Extensions { counter, .. }) =
+            self.extensions.filter(|_| may_move && Trapped::decode_clock(one.bytes()).is_some())
+        {
             if self.counter_at.is_none() {
                 self.counter_at = Some(self.stubs.next());
                 self.stubs.relocations.counter = Some(self.stubs.code.len() as u32);
-                self.stubs.code.extend(routine);
+                self.stubs.code.extend(counter);
             }
             // A path that skips the routine's safepoint needs the room for one of its own.
             let is_straight =
@@ -143,18 +153,33 @@ impl<'a> Rewriter<'a> {
         }
     }
 
+    fn transcendental(&mut self, one: &Original<'a>, may_move: bool) {
+        let instruction = Transcendental::of(one.bytes()).filter(|_| self.room.is_free(one));
+        if let Some((instruction, extensions)) = instruction.zip(self.extensions) {
+            self.patches.push(Patch::new(one.ip(), &instruction.encode()));
+            self.add(self.room.before(one).filter(|_| may_move), Work::Emulation(extensions.emulation));
+        }
+    }
+
+    fn approximation(&mut self, one: &Original<'a>) {
+        if self.extensions.is_some() && self.room.is_free(one) {
+            self.constants_at.get_or_insert_with(|| self.stubs.approximation_constants());
+            self.replace(one, true);
+        }
+    }
+
     /// The original must never run. Unless a detour overwrites it, an invalid opcode does.
-    fn save_state(&mut self, one: &Original<'a>, may_move: bool) {
+    fn replace(&mut self, one: &Original<'a>, may_move: bool) {
         if !self.room.is_free(one) || !one.has_operand_in_reach(self.image) {
             return self.statistics.suspects += 1;
         }
         let window = self.room.around(one).filter(|_| may_move);
         if !window.as_ref().is_some_and(|window| window.detour.range().contains(&one.ip())) {
-            self.patch(Patch::new(one.ip(), &INVALID_OPCODES[..1]), Some(Work::SaveState));
+            self.patch(Patch::new(one.ip(), &INVALID_OPCODES[..1]), Some(Work::Replacement));
             self.copy(one, Some(one.ip()));
             self.stubs.jump(one.next_ip());
         }
-        self.add(window, Work::SaveState);
+        self.add(window, Work::Replacement);
     }
 
     fn safepoint_before(&mut self, jump: &Original<'a>) -> bool {
@@ -219,7 +244,7 @@ impl<'a> Rewriter<'a> {
             start: self.stubs.link(patch.address).1,
             length: patch.length,
             is_redirection: work.is_none(),
-            is_optional: work != Some(Work::SaveState),
+            is_optional: work != Some(Work::Replacement),
         });
         self.patches.push(patch);
     }
@@ -268,7 +293,9 @@ impl<'a> Rewriter<'a> {
         let safepoint = match work {
             Work::Safepoint(site) => self.liveness.best(&code, |at| is_intact(at) && at <= site),
             Work::Loop(_) => self.liveness.best(&code, |at| is_intact(at) && !may_skip(&code, at)),
-            Work::SystemCall { .. } | Work::Cpuid { .. } | Work::SaveState | Work::Counter => None,
+            Work::SystemCall { .. } | Work::Cpuid { .. } | Work::Replacement | Work::Counter | Work::Emulation(_) => {
+                None
+            }
         };
         if let Work::Loop(rounds) = work {
             self.stubs.unroll(&code, rounds, detour, safepoint);
@@ -283,6 +310,7 @@ impl<'a> Rewriter<'a> {
         match work {
             Work::SystemCall { resume } => self.stubs.system_call(end, resume),
             Work::Cpuid { resume, entry } => self.stubs.cpuid(end, resume, entry),
+            Work::Emulation(entry) => self.stubs.emulation(end, entry),
             _ if code.last().is_some_and(Original::falls_through) => self.stubs.jump(end),
             _ => {}
         }
@@ -298,6 +326,9 @@ impl<'a> Rewriter<'a> {
             Some(save) => self.stubs.save_state(one, save, self.machine.components),
             None if let Some((entry, trapped)) = self.counter_at.zip(Trapped::of(one)) => {
                 self.stubs.read_counter(one, trapped, entry)
+            }
+            None if let Some(constants) = self.constants_at.filter(|_| is_approximation(one)) => {
+                self.stubs.divide_exactly(one, constants)
             }
             None => self.stubs.relocate(one),
         }

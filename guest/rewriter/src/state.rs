@@ -1,8 +1,9 @@
-//! Instructions that store the processor's state. Their stubs make the result independent of the host.
+//! Instructions that store or load the processor's state. Their stubs make the result independent of the host.
 
 use crate::original::Original;
 use crate::scratch;
 use crate::stubs::{RAX, RESTORE_FLAGS, SAVE_FLAGS, Stubs};
+use alloc::vec::Vec;
 use iced_x86::{Code, Mnemonic, Register};
 
 /// What an instruction stores.
@@ -10,9 +11,25 @@ use iced_x86::{Code, Mnemonic, Register};
 pub enum Save {
     /// The components that `edx:eax` selects. The host may have more of them than CPUID has announced room for.
     Components,
-    /// An x87 environment, with the pointers to the last instruction and its operand between these offsets. AMD's
-    /// processors lose them whenever the host switches threads.
-    Pointers(u8, u8),
+    /// Nothing: `xrstor` loads those components. It must keep the others, which `xsave` has not stored.
+    Restore,
+    /// The area of `fxsave`.
+    Legacy,
+    /// An x87 environment.
+    Environment,
+}
+
+/// Words that show the host, and their fixed values. AMD's processors lose the x87's pointers to its last instruction
+/// whenever the host switches threads, and have one more bit in `MXCSR_MASK`.
+type Words = (&'static [u8], u16);
+const POINTERS: Words = (&[6, 8, 10, 12, 14, 16, 18, 20, 22], 0);
+const MXCSR_MASK: Words = (&[30], 0);
+const ENVIRONMENT: [Words; 2] = [(&[12, 14, 16, 18, 20, 22, 24], 0), (&[2, 6, 10, 26], 0xffff)];
+
+/// The code that sets these words in the area at `rcx`.
+fn stores((offsets, value): Words, segment: Option<u8>) -> Vec<u8> {
+    let store = |&offset| segment.into_iter().chain([0x66, 0xc7, 0x41, offset]).chain(value.to_le_bytes());
+    offsets.iter().flat_map(store).collect()
 }
 
 impl Save {
@@ -20,8 +37,9 @@ impl Save {
         use Code::*;
         Some(match code {
             Xsave_mem | Xsave64_mem | Xsaveopt_mem | Xsaveopt64_mem | Xsavec_mem | Xsavec64_mem => Save::Components,
-            Fnstenv_m28byte | Fnsave_m108byte => Save::Pointers(12, 26),
-            Fxsave_m512byte | Fxsave64_m512byte => Save::Pointers(6, 24),
+            Fnstenv_m28byte | Fnsave_m108byte => Save::Environment,
+            Xrstor_mem | Xrstor64_mem => Save::Restore,
+            Fxsave_m512byte | Fxsave64_m512byte => Save::Legacy,
             _ => return None,
         })
     }
@@ -29,7 +47,7 @@ impl Save {
     /// Whether these bytes contain the opcode of `xsave` or its kin. It may be a part of another instruction, or data.
     pub fn may_be_in(code: &[u8]) -> bool {
         let is_save =
-            |opcode, operand: u8| operand < 0xc0 && matches!((opcode, operand >> 3 & 7), (0xae, 0 | 4 | 6) | (0xc7, 4));
+            |opcode, operand: u8| operand < 0xc0 && matches!((opcode, operand >> 3 & 7), (0xae, 0 | 4..=6) | (0xc7, 4));
         code.windows(3).any(|bytes| bytes[0] == 0x0f && is_save(bytes[1], bytes[2]))
     }
 }
@@ -77,7 +95,7 @@ impl Stubs {
             true => self.distance(original.ip_rel_memory_address()),
             false => self.code.extend(&operand[1..]),
         }
-        if let Save::Components = save {
+        if let Save::Components | Save::Restore = save {
             self.keeping_flags([0x81, 0xe2, components, 0, 0, 0]); // and edx, components
             self.relocations.components.push((self.code.len() - RESTORE_FLAGS.len() - 4) as u32);
             self.code.extend([0x89, 0xd0, 0xba, 0, 0, 0, 0]); // mov eax, edx; mov edx, 0
@@ -96,12 +114,17 @@ impl Stubs {
             // A component that is zero is marked as in use or not, depending on when the host has last switched threads.
             Save::Components => {
                 let mark = [0x08, 0x91, 0, 2, 0, 0]; // or [rcx + 512], dl
-                self.keeping_flags(segment.into_iter().chain(mark));
+                let mut code = Vec::from_iter(segment.into_iter().chain(mark));
+                for (components, words) in [(1, POINTERS), (6, MXCSR_MASK)] {
+                    let stores = stores(words, segment);
+                    code.extend([0xf6, 0xc2, components, 0x74, stores.len() as u8]); // test dl, components; jz past them
+                    code.extend(stores);
+                }
+                self.keeping_flags(code);
             }
-            Save::Pointers(start, end) => (start..end).step_by(2).for_each(|offset| {
-                self.code.extend(segment);
-                self.code.extend([0x66, 0xc7, 0x41, offset, 0, 0]); // mov word [rcx + offset], 0
-            }),
+            Save::Restore => {}
+            Save::Legacy => self.code.extend([POINTERS, MXCSR_MASK].map(|words| stores(words, segment)).concat()),
+            Save::Environment => self.code.extend(ENVIRONMENT.map(|words| stores(words, segment)).concat()),
         }
         borrowed.for_each(|(register, word)| self.load(register, word));
     }

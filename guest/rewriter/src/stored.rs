@@ -8,7 +8,7 @@ use core::ops::Range;
 
 use crate::elf::{Image, u32_at, u64_at};
 use crate::origins::{Entry, Link};
-use crate::{Machine, Origins, Rewritten, Targets, rewrite_with_counter};
+use crate::{Extensions, Machine, Origins, Rewritten, Targets, rewrite_extended};
 
 /// Identifies this rewriter. The appendix of any other is ignored, so the format may change freely.
 pub const VERSION: &str = env!("SOURCES_HASH");
@@ -28,6 +28,7 @@ pub(crate) const PLACEHOLDERS: Targets = Targets {
     scratch: 0x700,
 };
 const CPUID_PLACEHOLDER: u32 = 0x800;
+const EMULATION_PLACEHOLDER: u32 = 0x900;
 
 /// The offsets of the placeholders in the stubs, in ascending order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -43,25 +44,34 @@ pub struct Kernel<'a> {
     /// As in [`Machine`].
     pub cpuid: u32,
     pub components: u8,
+    /// As in [`Extensions`].
+    pub emulation: u32,
     pub counter: &'a [u8; COUNTER_BYTES],
 }
 
 impl Kernel<'_> {
-    fn addresses(&self) -> [u32; 9] {
+    fn addresses(&self) -> [u32; 10] {
         let Targets { count, limit, doorbell, ticks, seen_ticks, syscall, preempt, scratch } = self.targets;
-        [count, limit, doorbell, ticks, seen_ticks, syscall, preempt, scratch, self.cpuid]
+        [count, limit, doorbell, ticks, seen_ticks, syscall, preempt, scratch, self.cpuid, self.emulation]
     }
 
     /// Computes what a [`Record`] of this file would have.
     pub fn rewrite(&self, file: &[u8], progress: &dyn Fn() -> bool) -> Result<Option<Rewritten>, crate::Error> {
         let machine = Machine { components: self.components, cpuid: Some(self.cpuid), progress };
-        rewrite_with_counter(file, &self.targets, &machine, Some(self.counter))
+        let extensions = Extensions { counter: self.counter, emulation: self.emulation };
+        rewrite_extended(file, &self.targets, &machine, Some(extensions))
     }
 }
 
 /// The bytes of a file's record, in whole pages. `None`: the kernel must look at this file itself.
 pub fn record(file: &[u8]) -> Option<Vec<u8>> {
-    let kernel = Kernel { targets: PLACEHOLDERS, cpuid: CPUID_PLACEHOLDER, components: 0, counter: &[0; _] };
+    let kernel = Kernel {
+        targets: PLACEHOLDERS,
+        cpuid: CPUID_PLACEHOLDER,
+        emulation: EMULATION_PLACEHOLDER,
+        components: 0,
+        counter: &[0; _],
+    };
     let Rewritten { patches, stubs_at, stubs, origins, relocations, .. } = kernel.rewrite(file, &|| true).ok()??;
     let image = Image::read(file).ok()?;
     let in_file = |address| Some(image.from(address)?.as_ptr().addr() - file.as_ptr().addr());
@@ -209,10 +219,10 @@ mod tests {
     #[test]
     fn a_record_has_what_the_kernel_would_compute() {
         let file = std::fs::read("/lib64/ld-linux-x86-64.so.2").unwrap();
-        let [count, limit, doorbell, ticks, seen_ticks, syscall, preempt, scratch, cpuid] =
+        let [count, limit, doorbell, ticks, seen_ticks, syscall, preempt, scratch, cpuid, emulation] =
             core::array::from_fn(|number| 0x0101_01f0 * (number as u32 + 1));
         let targets = Targets { count, limit, doorbell, ticks, seen_ticks, syscall, preempt, scratch };
-        let kernel = Kernel { targets, cpuid, components: 7, counter: &core::array::from_fn(|at| at as u8) };
+        let kernel = Kernel { targets, cpuid, emulation, components: 7, counter: &core::array::from_fn(|at| at as u8) };
         let expected = kernel.rewrite(&file, &|| true).unwrap().unwrap();
 
         let (bytes, mut index) = (record(&file).unwrap(), Index::default());

@@ -112,7 +112,7 @@ impl Stubs {
         self.origins.covered.push(self.link(origin));
     }
 
-    fn kernel_address(&mut self, address: u32) {
+    pub fn kernel_address(&mut self, address: u32) {
         // A kernel has no memory to spare for this list.
         if self.targets.limit == PLACEHOLDERS.limit {
             self.relocations.addresses.push(self.code.len() as u32);
@@ -224,6 +224,21 @@ impl Stubs {
         self.code.extend([0xff, 0xe2]); // jmp rdx
     }
 
+    /// Adds a jump to the kernel's `entry` for the replaced instruction at `origin`.
+    pub fn emulation(&mut self, origin: u64, entry: u32) {
+        self.replace(origin);
+        self.store(RAX, self.targets.scratch + scratch::REGISTER);
+        self.code.extend([0x48, 0x8d, 0x05]); // lea rax, [origin]
+        self.distance(origin);
+        self.store(RAX, self.targets.scratch + scratch::RESUME);
+        self.load(RAX, self.targets.scratch + scratch::REGISTER);
+        let padding = (self.code.len() + 6).wrapping_neg() % 8;
+        self.code.extend([0xff, 0x25, padding as u8, 0, 0, 0]); // jmp [the next aligned word]
+        self.pad(padding);
+        self.kernel_address(entry);
+        self.code.extend([0; 4]);
+    }
+
     /// Adds a jump to the `routine` for `rdtsc` or `rdtscp`, which comes back to the next instruction here.
     pub fn read_counter(&mut self, one: &Original, trapped: Trapped, routine: u64) {
         self.replace(one.ip());
@@ -243,14 +258,17 @@ impl Stubs {
         match one.flow_control() {
             FlowControl::UnconditionalBranch => self.jump(one.near_branch_target()),
             FlowControl::ConditionalBranch => self.conditional_jump(one.condition_code(), one.near_branch_target()),
-            _ => {
-                self.code.extend(one.bytes());
-                if one.is_ip_rel_memory_operand() {
-                    let at = self.code.len() - one.len() + one.displacement_offset();
-                    let distance = one.ip_rel_memory_address().wrapping_sub(self.next()) as u32;
-                    self.code[at..at + 4].copy_from_slice(&distance.to_le_bytes());
-                }
-            }
+            _ => self.copy_bytes(one),
+        }
+    }
+
+    /// The same for one that does not jump, and is no place for a fault or a breakpoint.
+    pub fn copy_bytes(&mut self, one: &Original) {
+        self.code.extend(one.bytes());
+        if one.is_ip_rel_memory_operand() {
+            let at = self.code.len() - one.len() + one.displacement_offset();
+            let distance = one.ip_rel_memory_address().wrapping_sub(self.next()) as u32;
+            self.code[at..at + 4].copy_from_slice(&distance.to_le_bytes());
         }
     }
 

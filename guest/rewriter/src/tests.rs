@@ -189,7 +189,8 @@ fn two_loops_share_a_safepoint_at_their_head() {
 
 #[test]
 fn all_ways_to_save_the_state() {
-    let instructions = ["xsave", "xsave64", "xsaveopt", "xsavec64", "fxsave", "fxsave64", "fnstenv", "fnsave"];
+    let instructions =
+        ["xsave", "xsave64", "xsaveopt", "xsavec64", "fxsave", "fxsave64", "fnstenv", "fnsave", "xrstor"];
     let operands =
         ["(%rax)", "64(%rsp)", "(%rdx,%r9,8)", "-999(%r13,%rcx)", "area(%rip)", "area", "%fs:8(%rcx)", "(%edi)"];
     let all = instructions
@@ -201,6 +202,24 @@ fn all_ways_to_save_the_state() {
     let all = functions::find(&image).into_iter().flat_map(|function| self::instructions(&image, &function));
     let patched = all.filter(|one| crate::state::Save::of(one.code()).is_some() && is_patched(one.ip()));
     assert_eq!(patched.count(), 2 * instructions.len() * operands.len());
+}
+
+#[test]
+fn all_approximate_and_transcendental_instructions() {
+    let mut all =
+        Vec::from(["f2xm1", "fyl2x", "fptan", "fpatan", "fyl2xp1", "fsincos", "fsin", "fcos"].map(String::from));
+    for name in ["rcp", "rsqrt"] {
+        for from in ["%xmm1", "%xmm9", "%xmm2", "(%rax)", "%fs:8(%r9,%r10)", "area(%rip)"] {
+            for to in ["%xmm1", "%xmm9"] {
+                let packed = format!("v{name}ps {from}, {to}");
+                all.extend(["ps", "ss"].map(|form| format!("{name}{form} {from}, {to}")));
+                all.extend([packed.replace("xmm", "ymm"), packed, format!("v{name}ss {from}, %xmm2, {to}")]);
+            }
+        }
+    }
+    let code = String::from_iter(all.iter().map(|it| format!("{it}; call main; mov $1, %eax; {it}; {it}; {it}; nop;")));
+    let file = compiled(&format!("char area[64]; int main(void) {{ __asm__(\"{code}\"); }}"));
+    assert_eq!(checker::places::missed(&file, &check_file("inexact", &file).patches), []);
 }
 
 #[test]

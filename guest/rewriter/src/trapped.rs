@@ -6,7 +6,7 @@
 
 use iced_x86::{Code, Instruction, Register};
 
-const INVALID: u8 = 0x06;
+pub const INVALID: u8 = 0x06;
 
 /// An instruction that the kernel must emulate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -124,3 +124,28 @@ pub unsafe fn load_page_map(root: u64) {
 pub unsafe fn load_unchanged_page_map(root: u64) {
     call(Function::Cr3, root, lockstep_abi::cpu::UNCHANGED_SPACE);
 }
+
+/// Like [`load_page_map`], but only if the host [says](lockstep_abi::safepoint::HAS_TLB) that it has a real TLB. Both
+/// paths leave the same registers and memory.
+///
+/// # Safety
+/// As for [`load_page_map`].
+#[doc(hidden)]
+pub unsafe fn load_page_map_for_tlb(root: u64) {
+    // SAFETY: besides the call, this only clears its return address and its frame on ring 0's stack.
+    unsafe {
+        core::arch::asm!(
+            "cmp byte ptr [rip + {page} + {has_tlb}], 0",
+            "je 2f",
+            "call gate_call",
+            "2: sub eax, eax",
+            "mov [rsp - 8], rax",
+            ".irp word, 1, 2, 3, 4, 5",
+            "mov [rip + ring0_stack_top - 8 * \\word], rax",
+            ".endr",
+            page = sym crate::safepoint::LOCKSTEP_SAFEPOINT,
+            has_tlb = const lockstep_abi::safepoint::HAS_TLB,
+            in("rdi") root, in("rsi") 0, in("rdx") Function::Cr3 as u64, out("rax") _,
+        );
+    }
+}

@@ -9,10 +9,14 @@ use lockstep_abi::{irq, virtio};
 const MASK: u16 = !((1 << irq::TIMER) | (1 << irq::CASCADE) | (1 << irq::COM1) | (0xff << virtio::FIRST_IRQ));
 const _: () = assert!(virtio::SLOTS == 8 && virtio::FIRST_IRQ as u64 + virtio::SLOTS <= 16);
 
+/// Where the processor pushes the flags of ring 3, in the page of ring 0's stack.
+const SAVED_FLAGS: usize = 4096 - 16 - 24;
+
 core::arch::global_asm!(
     include_str!("ring0.s"),
     gates = const crate::gate::COUNT, wait_port = const lockstep_abi::port::WAIT,
     mask = const MASK,
+    flags_mark = const lockstep_abi::flags::mark(SAVED_FLAGS, SAVED_FLAGS),
     virtio_first = const virtio::FIRST_IRQ,
     virtio_slots = const virtio::SLOTS,
 );

@@ -81,11 +81,11 @@ idt:                                    // offsets are filled in at boot
     .quad 0
     .endr
 
-.bss
-.balign 16
-    .skip 4096
+.balign 4096
+    .skip 4096 - 16
 .globl ring0_stack_top
 ring0_stack_top:
+    .quad 0, {flags_mark}
 
 // ---------------------------------------------------------------------------------------------
 // Boot: 32 bits, flat segments, paging off, ebx = PVH start info.

@@ -194,7 +194,7 @@ type Ends = mpsc::UnboundedReceiver<String>;
 /// The state of the agent.
 pub(super) struct Agent {
     pub(super) settings: Settings,
-    sessions: Arc<Sessions>,
+    pub(super) sessions: Arc<Sessions>,
     writer: Writer,
     pub(super) processes: ProcessTable,
     images: Images,
@@ -208,7 +208,7 @@ pub(super) struct Agent {
     presence: Option<Presence>,
     /// Whether the parent nodes for its writes exist.
     prepared: bool,
-    times: Times,
+    pub(super) times: Times,
     looked_at_ns: u64,
     /// Views that were read before this time are too old to act on.
     fresh_from_ns: u64,

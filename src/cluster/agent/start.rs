@@ -2,8 +2,14 @@
 
 use std::sync::atomic::AtomicU16;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
+use futures_util::future::join_all;
+use lockstep_store::catalogue::Known;
+use lockstep_store::link;
+use lockstep_transport::features::Feature;
 use lockstep_transport::roster::{self, Kind};
+use tokio::time::timeout;
 
 use super::plug;
 use super::process_table::Order;
@@ -12,9 +18,12 @@ use super::run::Agent;
 use crate::files::Directory;
 use crate::launch_settings::{Handover, Start};
 use crate::local_system::supervisor::is_own_program_installed;
-use crate::scheduling::filter::shared_cpu;
+use crate::scheduling::processors::{all_know_any_cpu, are_mixed, needs_any_cpu, shared_cpu};
 use crate::spec::{Card, LinkKind, Spec};
 use crate::state::View;
+
+/// How long a boot waits for the features of the storage nodes.
+const NODE_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Agent {
     /// Starts a replica of a VM for the placement with this number and `boot` value.
@@ -76,24 +85,62 @@ impl Agent {
         if let Origin::Boot { after } | Origin::Log { after } = origin {
             add(&["--only-after", &after.to_string()]);
         }
+        let (host, is_own_program) = (
+            view.hosts.get(self.me()).and_then(|host| host.record.as_ref()).unwrap_or(&self.settings.host),
+            is_own_program_installed(),
+        );
         let start = match origin {
             Origin::Boot { after } => {
                 // A VM that has outlived all other hosts does not wait for a backup.
                 if spec.backups == 0 || (*after > 0 && self.is_only_host()) {
                     add(&["--start-alone"]);
                 }
-                Start::Boot { shared: shared_cpu(view, spec, &self.settings.host) }
+                let is_known = is_own_program && all_know_any_cpu(view, spec, host);
+                if needs_any_cpu(view, vm, spec, host) || is_known && (spec.log.is_none() || !self.has_old_node().await)
+                {
+                    add(&["--any-cpu"]);
+                }
+                Start::Boot { shared: shared_cpu(view, spec, host) }
             }
             Origin::Primary { .. } => Start::Backup,
-            Origin::Log { .. } => Start::Restore,
+            Origin::Log { .. } => {
+                let was_elsewhere = self.times.last_runner(vm).is_some_and(|kind| !kind.matches(host));
+                if is_own_program && (was_elsewhere || are_mixed(view, spec, host)) {
+                    add(&["--mixed-hosts"]);
+                }
+                if spec.guest.as_ref().is_some_and(|guest| guest.program().is_ok_and(|it| it.verifies_outputs)) {
+                    add(&["--verify-outputs"]);
+                }
+                Start::Restore
+            }
         };
         let handover = Handover { vm, spec, tap: tap.as_deref(), start };
-        let launch = is_own_program_installed().then(|| handover.launch()?.to_bytes()).transpose()?;
+        let launch = is_own_program.then(|| handover.launch()?.to_bytes()).transpose()?;
         arguments.extend(if launch.is_some() { vec!["--launch-on-stdin".into()] } else { handover.words()? });
         let primary = if let Origin::Primary { channel } = origin { channel.clone() } else { String::new() };
         let arbiter = self.settings.arbiter.with_password();
         let user = self.settings.run_as.as_ref().map(|user| user.uid.as_raw());
         Ok((Order { vm: vm.into(), number, boot, primary, tap, arguments, arbiter, user }, launch))
+    }
+
+    /// Whether a storage node says that it could not replay a guest with `--any-cpu`.
+    async fn has_old_node(&self) -> bool {
+        let read = Known::read(lockstep_arbiter::catalogue::over(self.sessions.clone()));
+        let Ok(Ok(known)) = timeout(NODE_TIMEOUT, read).await else { return false };
+        let questions = Vec::from_iter(
+            known
+                .newest()
+                .catalogue
+                .nodes
+                .values()
+                .map(|node| timeout(NODE_TIMEOUT, link::features(node.address.clone()))),
+        );
+        join_all(questions)
+            .await
+            .into_iter()
+            .flatten()
+            .flatten()
+            .any(|features| !features.has(Feature::PORTABLE_GUESTS))
     }
 
     /// Whether this is a cluster with a roster, which lists no other host.

@@ -220,6 +220,7 @@ fn program_of(project: &Project, service: &Service) -> Program {
         opens_all_ports: owner.opens_all_ports,
         host_aliases: service.host_aliases.union(&owner.host_aliases).cloned().collect(),
         docker_sockets: service.docker_sockets.clone(),
+        verifies_outputs: service.protection.verify_outputs == Some(true),
         ..Program::default()
     }
 }
@@ -261,6 +262,7 @@ fn warn_of_missing_cluster(Service { name, protection: own, .. }: &Service) {
         ("backups", own.backups.is_some_and(|backups| backups > 0)),
         ("log_quorum", own.log_quorum.as_ref().is_some_and(|quorum| quorum != "none")),
         ("timeout", own.timeout.is_some()),
+        ("verify_outputs", own.verify_outputs == Some(true)),
         ("avoid", !own.avoid.is_empty()),
         ("require", !own.require.is_empty()),
     ] {
@@ -295,6 +297,7 @@ impl<'a> Settings<'a> {
         let (config, image_volumes) = (Config::of(&files)?, image_volumes::needed(project, service, &files)?);
         let (entrypoint, arguments) = command(service, &config);
         let mut program = Program { entrypoint, ..program_of(project, service) };
+        program.verifies_outputs &= !is_alone;
         let shares = is_in_pod(project, service).then(|| pod::shares(project, service, &image_volumes)).transpose()?;
         if shares.is_none() {
             add_volumes(project, service, &image_volumes, &mut program)?;

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use lockstep_arbiter::ensemble::Server;
 use lockstep_arbiter::zookeeper::Sessions;
-use lockstep_hypervisor::status::details::{SafeModeCause, SnapshotStatus};
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::status::details::{Details, PairStatus, SafeModeCause, SnapshotStatus};
 use lockstep_hypervisor::status::services::ServiceStatus;
 use lockstep_store::catalogue::{Catalogue, CatalogueError, Known, VolumeRecord};
 use lockstep_store::chain::config::NodeId;
@@ -19,7 +20,7 @@ use tokio::time::timeout;
 
 use super::progress::{self, Stall};
 use super::versions::four_letters;
-use super::{log_lag, safe_mode, services, snapshots};
+use super::{log_lag, services};
 use crate::files;
 use crate::local_system::report::{DISK_PATIENCE, Daemon, HostReport};
 use crate::state::log_copies::NewCopies;
@@ -55,6 +56,9 @@ pub struct Observation {
     pub(super) snapshots: BTreeMap<String, SnapshotStatus>,
     /// The services of shared VMs, by VM.
     pub(super) services: BTreeMap<String, Vec<ServiceStatus>>,
+    /// How the VMs get along with other processors.
+    #[doc(hidden)]
+    pub pairs: BTreeMap<String, PairStatus>,
     /// The own addresses of VMs.
     #[doc(hidden)]
     pub addresses: BTreeMap<String, std::net::Ipv4Addr>,
@@ -94,23 +98,23 @@ impl Observation {
     /// Asks the replicas in `view`, and nobody else.
     pub async fn of_replicas(view: Arc<View>) -> Observation {
         let figures = replica_status::ask(&view, PATIENCE).await;
-        let (stalls, lagging, safe_modes, services, addresses, snapshots) = tokio::join!(
+        let (stalls, lagging, services, addresses, details) = tokio::join!(
             progress::watch(&view, &figures, PATIENCE),
             log_lag::watch(&view, &figures, PATIENCE),
-            safe_mode::ask(&view, &figures, PATIENCE),
             services::ask(&view, &figures, PATIENCE),
             addresses::ask(&view, PATIENCE),
-            snapshots::ask(&view, &figures, PATIENCE)
+            ask_runners(&view, &figures)
         );
         Observation {
             view,
             figures,
             stalls,
             lagging,
-            safe_modes,
+            safe_modes: details.iter().filter_map(|(vm, it)| Some((vm.clone(), it.safe_mode.clone()?))).collect(),
             services,
             addresses,
-            snapshots,
+            snapshots: details.iter().filter_map(|(vm, it)| Some((vm.clone(), it.snapshots.clone()?))).collect(),
+            pairs: details.into_iter().map(|(vm, it)| (vm, it.pair)).collect(),
             ..Observation::default()
         }
     }
@@ -152,6 +156,16 @@ async fn all<K: Ord + Send + 'static, V: Send + 'static>(
 ) -> BTreeMap<K, V> {
     let asking = JoinSet::from_iter(questions);
     asking.join_all().await.into_iter().flatten().collect()
+}
+
+/// The details of the replicas that run VMs, by VM.
+async fn ask_runners(view: &View, figures: &Figures) -> BTreeMap<String, Details> {
+    let questions = view.vms.iter().filter_map(|(name, vm)| {
+        let runner = vm.runner().filter(|runner| replica_status::status_of(figures, runner).is_some())?;
+        let (name, control) = (name.clone(), runner.control.clone());
+        Some(async move { Some((name, request::details(&control, PATIENCE).await.ok()?.1)) })
+    });
+    all(Vec::from_iter(questions)).await
 }
 
 async fn ask_storage(

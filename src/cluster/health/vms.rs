@@ -262,7 +262,10 @@ impl Case<'_> {
         let (view, wanted) = (&*self.seen.view, Wanted { vm: self.name, spec, other: None });
         let fitting = Fitting { view, times: &Times::default() };
         let fits = |host: &&String| self.machines.takes_vms(host) && fitting.fits(&wanted, host).is_ok();
-        view.hosts.keys().filter(fits).cloned().collect()
+        // The agents do not know whether the guest runs on any processor.
+        let any_cpu = self.seen.pairs.get(self.name).is_some_and(|pair| pair.any_cpu);
+        let can_run = |host: &&String| any_cpu || fitting.fits_earlier_guest(&wanted, host);
+        view.hosts.keys().filter(fits).filter(can_run).cloned().collect()
     }
 
     /// Whether the VM suffers from this harm.

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, bail, ensure};
 use lockstep_hypervisor::disk::spec::Format;
-use lockstep_replication::Method;
+use lockstep_replication::{Method, ReleaseOn};
 
 use super::{Disk, Guest, Launch, Link, Processor};
 use crate::spec::boot::check_memory;
@@ -51,6 +51,8 @@ impl Launch {
             Guest::Application(_) | Guest::Elf(_) | Guest::Booted { .. } => {}
         }
         let mut program = self.program.clone();
+        // Any guest that boots can have it.
+        program.verifies_outputs &= matches!(self.guest, Guest::Booted { .. });
         if by == BootedBy::ThisProcess && self.disk.is_some() {
             program.volumes.retain(|volume| !matches!(volume.mount(), Mount::Disk(_)));
         }
@@ -132,6 +134,17 @@ impl Launch {
     }
 
     fn check_protection(&self) -> anyhow::Result<()> {
+        if self.program.verifies_outputs {
+            let pair =
+                self.protection.context("--verify-outputs is for a pair (lockstep primary, lockstep protect)")?;
+            ensure!(
+                pair.method == Method::Replay,
+                "--verify-outputs needs --protect replay: checkpoints cannot diverge"
+            );
+            let waits = pair.log.is_none_or(|log| log.release_on != ReleaseOn::Quorum);
+            ensure!(waits, "--verify-outputs excludes --release-on quorum, which ignores the backup");
+            ensure!(self.processor != Processor::Previous, "--verify-outputs excludes --previous-machine");
+        }
         let Some(pair) = &self.protection else { return Ok(()) };
         pair.check_times()?;
         self.refuse_for_stock("--protect replay", pair.method == Method::Replay)?;

@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use lockstep_machine::machine::Backend;
-use lockstep_machine::machine::cpu::Cpu;
 use lockstep_machine::stock::{self, StockError};
 use lockstep_replication::cpus_match;
 
 use super::features::{self, Feature};
+pub use super::processors::shared_cpu;
+use super::processors::{Kind, backend, can_mix, instruction_sets};
 use super::times::Times;
 use super::{lan, sick_disk};
 use crate::records::Host;
@@ -150,7 +151,7 @@ pub fn avoided<'a>(view: &'a View, name: &str, spec: &'a Spec) -> BTreeSet<&'a s
 }
 
 /// The label of a host that cannot run a stock kernel.
-const NO_STOCK_KERNELS: &str = "no-stock-kernels";
+pub(super) const NO_STOCK_KERNELS: &str = "no-stock-kernels";
 
 /// The label by which an agent tells what this host's KVM lacks.
 pub fn label_of_kvm() -> Option<(String, String)> {
@@ -161,27 +162,6 @@ pub fn label_of_kvm() -> Option<(String, String)> {
 /// The label with a host's back end.
 #[doc(hidden)]
 pub const BACKEND_LABEL: &str = "lockstep-backend";
-
-/// Agents of releases without that label have only KVM.
-fn backend(agent: &Host) -> &str {
-    agent.labels.get(BACKEND_LABEL).map_or(Backend::Kvm.name(), String::as_str)
-}
-
-fn instruction_sets(agent: &Host) -> Option<Cpu> {
-    agent.instruction_sets.parse().ok()
-}
-
-/// What all hosts share on which a VM that boots on `first` may run later. `None`: one of them has the previous release.
-pub fn shared_cpu(view: &View, spec: &Spec, first: &Host) -> Option<Cpu> {
-    // A VM with a log can be restored on any model, and then needs no peer of its first one.
-    let any_model = spec.allow_other_cpu || spec.log.is_some();
-    let is_possible = |agent: &&Host| {
-        cpus_match(&first.cpu, &agent.cpu, any_model)
-            && spec.require.iter().all(|(key, value)| agent.labels.get(key) == Some(value))
-    };
-    let mut agents = view.hosts.values().filter_map(|host| host.record.as_ref()).filter(is_possible).chain([first]);
-    agents.try_fold(Cpu::HIGHEST, |shared, agent| Some(shared.shared_with(instruction_sets(agent)?)))
-}
 
 impl<'a> Fitting<'a> {
     /// The agent of a host.
@@ -196,10 +176,35 @@ impl<'a> Fitting<'a> {
         runs.or_else(|| wanted.other.and_then(|other| Some(self.agent(other)?.cpu.as_str())))
     }
 
-    /// The back end that a VM needs: that of the host which runs it or is to boot it.
-    fn backend(&self, wanted: &Wanted) -> Option<&'a str> {
+    /// The agent of the host which runs a VM or is to boot it.
+    fn first(&self, wanted: &Wanted) -> Option<&'a Host> {
         let runs = self.view.vms.get(wanted.vm).and_then(Vm::runner).and_then(|replica| self.agent(&replica.host));
-        runs.or_else(|| self.agent(wanted.other?)).map(backend)
+        runs.or_else(|| self.agent(wanted.other?))
+    }
+
+    /// Whether the processor of a host also fits a guest that was booted without `--any-cpu`.
+    pub(crate) fn fits_earlier_guest(&self, wanted: &Wanted, host: &str) -> bool {
+        self.agent(host).is_some_and(|agent| self.check_processor(wanted, agent).is_ok())
+    }
+
+    fn check_processor(&self, wanted: &Wanted, agent: &Host) -> Result<(), PlacementError> {
+        let (first, is_tolerant) = (self.first(wanted), wanted.spec.allow_other_cpu);
+        if let Some(here) = self.cpu(wanted).filter(|here| !cpus_match(here, &agent.cpu, is_tolerant)) {
+            return Err(PlacementError::Cpu { there: agent.cpu.clone(), here: here.into() });
+        }
+        let Some(here) = first.map(backend).filter(|&here| here != backend(agent) && !is_tolerant) else {
+            return Ok(());
+        };
+        let why = format!("its back end is {}, and the VM's is {here} (--allow-other-cpu mixes them)", backend(agent));
+        Err(PlacementError::Out { why })
+    }
+
+    /// The kind of host that has written the log from which a VM is to be restored.
+    fn writer(&self, wanted: &Wanted) -> Option<Kind> {
+        let vm = self.view.vms.get(wanted.vm).filter(|vm| wanted.other.is_none() && vm.runner().is_none())?;
+        let (claim, placement) = (vm.register.as_ref()?, &vm.placement.as_ref()?.is);
+        wanted.spec.log.as_ref().filter(|_| placement.boot != Some(claim.generation))?;
+        self.times.last_runner(wanted.vm).cloned().or_else(|| self.agent(&claim.host_name).map(Kind::of))
     }
 
     /// Checks whether a host is suitable for a replica of a VM.
@@ -216,14 +221,8 @@ impl<'a> Fitting<'a> {
         if free_mib < wanted_mib {
             return Err(PlacementError::Capacity { free_mib, capacity_mib, wanted_mib });
         }
-        if let Some(here) = self.cpu(wanted).filter(|here| !cpus_match(here, &agent.cpu, wanted.spec.allow_other_cpu)) {
-            return Err(PlacementError::Cpu { there: agent.cpu.clone(), here: here.into() });
-        }
-        if let Some(here) = self.backend(wanted).filter(|&here| here != backend(agent) && !wanted.spec.allow_other_cpu)
-        {
-            let why =
-                format!("its back end is {}, and the VM's is {here} (--allow-other-cpu mixes them)", backend(agent));
-            return Err(PlacementError::Out { why });
+        if !can_mix(wanted.spec, [self.first(wanted).unwrap_or(agent), agent]) {
+            self.check_processor(wanted, agent)?;
         }
         if let Some(needed) = wanted.spec.guest.as_ref().and_then(|guest| guest.cpu.as_ref()?.parse().ok())
             && !instruction_sets(agent).is_some_and(|offered| offered.covers(needed))
@@ -287,20 +286,25 @@ impl<'a> Fitting<'a> {
         Ok(())
     }
 
-    /// Whether a primary on this host would wait for a backup in vain.
-    fn lacks_partner(&self, wanted: &Wanted, host: &str) -> bool {
-        let fits = |partner: &String| self.fits(&Wanted { other: Some(host), ..*wanted }, partner).is_ok();
-        wanted.other.is_none() && wanted.spec.backups > 0 && !self.view.hosts.keys().any(fits)
+    /// Whether a replica on this host can get an equal partner. `None`: a primary there would wait for one in vain.
+    fn has_equal_partner(&self, wanted: &Wanted, host: &str, agent: &Host) -> Option<bool> {
+        let is_equal = |partner: &str| self.agent(partner).is_none_or(|partner| Kind::of(agent).matches(partner));
+        let fits = |partner: &&String| self.fits(&Wanted { other: Some(host), ..*wanted }, partner).is_ok();
+        match wanted.other {
+            Some(other) => Some(is_equal(other)),
+            None if wanted.spec.backups == 0 => Some(true),
+            None => self.view.hosts.keys().filter(fits).map(|partner| is_equal(partner)).max(),
+        }
     }
 
-    /// The best host. `named` is preferred if it is suitable. Otherwise hosts that can get a backup come first, among
-    /// these the ones with a working uplink, then those with a sound disk, and then the one with the most free memory.
+    /// The best host. `named` is preferred if it is suitable. Otherwise these count, in this order: for a restore the
+    /// processor that wrote the log, a possible backup, a working uplink, a sound disk, an equal partner, free memory.
     pub fn choose(&self, wanted: &Wanted, named: Option<&str>) -> Result<String, PlacementErrors> {
         if let Some(named) = named.filter(|named| self.fits(wanted, named).is_ok()) {
             return Ok(named.into());
         }
         let mut reasons = PlacementErrors::default();
-        let mut fitting = Vec::new();
+        let (mut fitting, writer) = (Vec::new(), self.writer(wanted));
         for (host, known) in &self.view.hosts {
             let Some(agent) = &known.record else { continue };
             match self.fits(wanted, host) {
@@ -308,10 +312,13 @@ impl<'a> Fitting<'a> {
                     let cut_off = wanted.spec.net.is_some() && agent.uplink == Some(false);
                     let taken: u64 = on_host(self.view, host).values().sum();
                     let is_sick = agent.labels.contains_key(sick_disk::LABEL);
+                    let has_equal_partner = self.has_equal_partner(wanted, host, agent);
                     fitting.push((
-                        self.lacks_partner(wanted, host),
+                        writer.as_ref().is_some_and(|writer| !writer.matches(agent)),
+                        has_equal_partner.is_none(),
                         cut_off,
                         is_sick,
+                        Reverse(has_equal_partner),
                         Reverse(agent.capacity_mib.saturating_sub(taken)),
                         host,
                     ));

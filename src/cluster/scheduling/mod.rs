@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `sick_disk` | the label of a host whose disk is full, hung or failing |
 //! | `lan` | the labels of the hosts that can give a VM its address |
+//! | `processors` | which processors can share a VM |
 //! | [`times`] | how long each state has lasted |
 //! | [`filter`] | which hosts are suitable for a VM, and which is the best |
 //! | [`scheduler`] | chooses the hosts of each VM's replicas |
@@ -13,6 +14,7 @@ pub mod advice;
 pub(crate) mod features;
 pub mod filter;
 pub(crate) mod lan;
+pub(crate) mod processors;
 pub mod scheduler;
 pub(crate) mod sick_disk;
 pub mod times;

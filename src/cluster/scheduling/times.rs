@@ -8,6 +8,7 @@ use lockstep_hypervisor::status::Role;
 use lockstep_machine::stock::MAX_FILE_BYTES;
 use lockstep_replication::phase::Phase;
 
+use super::processors::Kind;
 use super::sick_disk;
 use crate::records::placement::{Out, Placement};
 use crate::records::{Host, Replica};
@@ -106,6 +107,8 @@ pub struct Times {
     lost: BTreeMap<String, u64>,
     /// The generation of each VM at the last look.
     generations: BTreeMap<String, u64>,
+    /// The kind of host that has run each VM last. Its record is gone when a restore needs it.
+    runners: BTreeMap<String, Kind>,
     cut_off: BTreeMap<String, u64>,
     /// Hosts whose disks hang or fail, and those whose disks have no fault.
     broken_disks: BTreeMap<String, u64>,
@@ -214,6 +217,10 @@ impl Times {
         let generations: BTreeMap<_, _> = view.vms.iter().map(|(name, vm)| (name.clone(), vm.generation())).collect();
         self.lost.retain(|vm, _| self.generations.get(vm) == generations.get(vm));
         self.generations = generations;
+        self.runners.retain(|vm, _| view.vms.contains_key(vm));
+        self.runners.extend(
+            view.vms.iter().filter_map(|(name, vm)| Some((name.clone(), Kind::of(agent(&vm.runner()?.host)?)))),
+        );
         let lost =
             view.vms.iter().filter(|(_, vm)| !is_somewhere(vm) && !may_be_saving(vm)).map(|(name, _)| name.clone());
         self.lost = kept(&self.lost, lost.collect(), now_ns);
@@ -237,6 +244,10 @@ impl Times {
     /// Updates the times of the replicas on this host that are to leave.
     pub fn look_at_leaving(&mut self, leaving: impl IntoIterator<Item = (String, u32)>) {
         self.leaving = kept(&self.leaving, leaving.into_iter().collect(), self.now_ns);
+    }
+
+    pub(crate) fn last_runner(&self, vm: &str) -> Option<&Kind> {
+        self.runners.get(vm)
     }
 
     fn long(&self, since_ns: Option<&u64>, wanted_ns: u64) -> bool {

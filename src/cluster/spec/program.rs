@@ -93,6 +93,9 @@ pub struct Program {
     /// The paths at which it has the read-only Docker API.
     #[doc(hidden)]
     pub docker_sockets: Vec<String>,
+    /// Whether even an equal backup reproduces each output before it leaves.
+    #[doc(hidden)]
+    pub verifies_outputs: bool,
     /// If there are any, it is a pod, and they run in its place.
     #[doc(hidden)]
     pub containers: Vec<Container>,
@@ -167,6 +170,7 @@ impl Program {
             opens_all_ports,
             host_aliases,
             docker_sockets,
+            verifies_outputs,
             containers,
             started,
         } = self;
@@ -213,6 +217,7 @@ impl Program {
             Setting::dependent("all-ports", opens_all_ports),
             Setting { is_dependent: true, ..Setting::shown("host-gateway", host_aliases) },
             Setting { is_dependent: true, ..Setting::shown("docker-socket", docker_sockets) },
+            Setting::hidden("verify-outputs", verifies_outputs),
         ]
     }
 

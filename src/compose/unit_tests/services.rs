@@ -85,7 +85,7 @@ fn protection_starts_from_the_defaults_of_the_project() {
         "x-lockstep: {backups: 0, log_quorum: 2/3, avoid: [a, off], require: {site: x, disk: ssd}}
 services:
   a: {image: x}
-  b: {image: x, x-lockstep: {backups: 1, timeout: 500ms, cpu: x86-64-v2, require: [site=y]}}
+  b: {image: x, x-lockstep: {backups: 1, timeout: 500ms, cpu: x86-64-v2, verify_outputs: true, require: [site=y]}}
   off: {image: x, profiles: [p]}",
     )
     .unwrap();
@@ -94,6 +94,7 @@ services:
         log_quorum: Some("2/3".to_owned()),
         timeout: Some(Duration::from_millis(500)),
         cpu: Some("x86-64-v2".to_owned()),
+        verify_outputs: Some(true),
         avoid: vec!["a".to_owned()],
         require: [("disk", "ssd"), ("site", "y")].map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
         vm: None,

@@ -370,6 +370,7 @@ fn answer_status(shared: &Shared, out: &mut Vec<u8>) {
         snapshots: shared.control.snapshot_status(),
         has_lost_writes: shared.control.has_lost_writes(),
         address: shared.control.address(),
+        pair: shared.control.pair_status(),
         services: if status.role == Role::Backup {
             Vec::new()
         } else {

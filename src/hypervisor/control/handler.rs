@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::console_port::wire::{Answer, Command, Reader};
 use crate::status::Status;
-use crate::status::details::{SafeModeCause, SnapshotStatus};
+use crate::status::details::{PairStatus, SafeModeCause, SnapshotStatus};
 
 /// Answers requests about the machine. Its methods run on the server's thread and must not block.
 pub trait ControlHandler: Send + Sync {
@@ -31,6 +31,12 @@ pub trait ControlHandler: Send + Sync {
     fn has_lost_writes(&self) -> bool {
         false
     }
+    /// How the guest gets along with other processors.
+    #[doc(hidden)]
+    fn pair_status(&self) -> PairStatus {
+        PairStatus::default()
+    }
+
     /// The guest's own address, if this host runs it.
     #[doc(hidden)]
     fn address(&self) -> Option<std::net::Ipv4Addr> {

@@ -43,6 +43,9 @@ pub trait Log {
     /// The last entry has a flush of early writes, for which later outputs wait.
     #[doc(hidden)]
     fn flushed(&mut self) {}
+    /// The guest has ended. Only completions of its writes and the end itself follow.
+    #[doc(hidden)]
+    fn ends(&mut self) {}
     /// The guest waits, so no entry follows soon.
     fn idle(&mut self) {}
     /// The end of the log: an encoder that would write the next entry.
@@ -397,6 +400,10 @@ impl<L: Log> Inputs for Recorder<L> {
         Ok(value)
     }
 
+    fn agree(&mut self, at: ExecutionPoint, own: u64) -> Result<u64, Halt> {
+        self.log(at, Body::answer(Question::Entropy, own)).map(|_| own)
+    }
+
     fn run_until(&mut self, _: ExecutionPoint) -> Result<Until, Halt> {
         Ok(Until::Exit)
     }
@@ -529,6 +536,7 @@ impl<L: Log> Outputs for Recorder<L> {
     }
 
     fn ended(&mut self, at: ExecutionPoint, reason: &EndReason) -> Result<(), Halt> {
+        self.log.ends();
         self.await_early_writes(at, reason)?;
         let entry = self.log(at, Body::End(reason.clone()))?;
         self.backends.console.ended(entry, reason);

@@ -37,6 +37,16 @@ pub trait Source {
     fn take(&mut self) -> Option<Entry>;
     /// The owner of the machine has requested a stop.
     fn abandoned(&self) -> bool;
+    /// Whether the guest has run for much too long without reaching the next entry.
+    #[doc(hidden)]
+    fn is_stuck(&self) -> bool {
+        false
+    }
+    /// What follows from a divergence in a pair. [`Halt::EndOfLog`]: the machine goes live from there.
+    #[doc(hidden)]
+    fn on_divergence(&mut self, divergence: Box<Divergence>) -> Halt {
+        Halt::Diverged(divergence)
+    }
     /// Whether to capture the machine's state before the next entry. The guest's clock shows `_clock_ns`, and its wall
     /// clock is `_wall_offset_ns` ahead of that.
     fn wants_state(&mut self, _clock_ns: u64, _wall_offset_ns: u64) -> bool {
@@ -74,12 +84,14 @@ pub struct Replayer<S> {
     /// The machine was asked for its state here, and has not handed it out yet.
     capturing: Option<ExecutionPoint>,
     health: Option<Health>,
+    /// The entry of the last part of a preemption.
+    last_part: u64,
 }
 
 impl<S: Source> Replayer<S> {
     /// Replays `source`, and shows the guest's outputs to `backends`.
     pub fn new(source: S, backends: Backends) -> Self {
-        Replayer { source, backends, tally: Tally::default(), ticks_ns: 0, capturing: None, health: None }
+        Replayer { source, backends, tally: Tally::default(), ticks_ns: 0, capturing: None, health: None, last_part: 0 }
     }
 
     /// Sets the last clock value that the guest has read, for a machine that has run before.
@@ -147,6 +159,7 @@ impl<S: Source> Replayer<S> {
             }
             if let Some(Body::Preemption(part)) = self.source.take().map(|entry| entry.body) {
                 parts.push(*part);
+                self.last_part = number;
             }
         }
         self.tally.events += 1;
@@ -222,6 +235,12 @@ impl<S: Source> Inputs for Replayer<S> {
             self.clock(value);
         }
         Ok(value)
+    }
+
+    fn refuse_preemption(&mut self, at: ExecutionPoint) -> Result<(), Halt> {
+        let found = "the pages that it does not carry differ".into();
+        let difference = Difference::Kind { logged: "a preemption".into(), found };
+        Err(Halt::Diverged(Box::new(Divergence { entry: self.last_part, at, difference })))
     }
 
     fn run_until(&mut self, at: ExecutionPoint) -> Result<Until, Halt> {
@@ -310,6 +329,10 @@ impl<S: Source> Inputs for Replayer<S> {
     }
 
     fn interrupted(&mut self, at: ExecutionPoint) -> Result<(), Halt> {
+        if self.source.is_stuck() {
+            let (number, entry) = self.source.next_entry(at)?;
+            return Err(diverged(number, at, entry, "the guest does not get there".into()));
+        }
         if self.source.abandoned() { Err(Halt::Requested(at)) } else { Ok(()) }
     }
 }

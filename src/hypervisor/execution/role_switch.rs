@@ -98,18 +98,21 @@ impl<S: Source, L: Log, T: RoleChange<S, L>> RoleSwitch<S, L, T> {
     }
 
     /// Like [`call`](Self::call), for an output that the implementation may take out.
-    fn output<O>(
+    fn output<O, A>(
         &mut self,
         at: ExecutionPoint,
         output: &mut O,
-        replaying: impl Fn(&mut Replayer<S>, ExecutionPoint, &mut O) -> Result<(), Halt>,
-        recording: impl Fn(&mut Recorder<L>, ExecutionPoint, &mut O) -> Result<(), Halt>,
-    ) -> Result<(), Halt> {
+        replaying: impl FnOnce(&mut Replayer<S>, ExecutionPoint, &mut O) -> Result<A, Halt>,
+        recording: impl FnOnce(&mut Recorder<L>, ExecutionPoint, &mut O) -> Result<A, Halt>,
+    ) -> Result<A, Halt> {
         if let Mode::Replaying(replay) = &mut self.mode {
-            match replaying(replay, at, output) {
-                Err(Halt::EndOfLog(_)) => self.take_over(at)?,
-                answered => return answered,
-            }
+            let halt = match replaying(replay, at, output) {
+                Ok(answer) => return Ok(answer),
+                Err(Halt::Diverged(divergence)) => replay.source_mut().on_divergence(divergence),
+                Err(halt) => halt,
+            };
+            let Halt::EndOfLog(_) = halt else { return Err(halt) };
+            self.take_over(at)?;
         }
         match &mut self.mode {
             Mode::Recording(live) => recording(live, at, output),
@@ -120,25 +123,24 @@ impl<S: Source, L: Log, T: RoleChange<S, L>> RoleSwitch<S, L, T> {
     fn call<A>(
         &mut self,
         at: ExecutionPoint,
-        mut replaying: impl FnMut(&mut Replayer<S>) -> Result<A, Halt>,
-        mut recording: impl FnMut(&mut Recorder<L>) -> Result<A, Halt>,
+        replaying: impl FnOnce(&mut Replayer<S>) -> Result<A, Halt>,
+        recording: impl FnOnce(&mut Recorder<L>) -> Result<A, Halt>,
     ) -> Result<A, Halt> {
-        if let Mode::Replaying(replay) = &mut self.mode {
-            match replaying(replay) {
-                Err(Halt::EndOfLog(_)) => self.take_over(at)?,
-                answered => return answered,
-            }
-        }
-        match &mut self.mode {
-            Mode::Recording(live) => recording(live),
-            Mode::Replaying(_) | Mode::Switching => Err(Halt::EndOfLog(at)),
-        }
+        self.output(at, &mut (), |replay, _, ()| replaying(replay), |live, _, ()| recording(live))
     }
 }
 
 impl<S: Source, L: Log, T: RoleChange<S, L>> Inputs for RoleSwitch<S, L, T> {
     fn answer(&mut self, at: ExecutionPoint, question: Question) -> Result<u64, Halt> {
         self.call(at, |replay| replay.answer(at, question), |live| live.answer(at, question))
+    }
+
+    fn agree(&mut self, at: ExecutionPoint, own: u64) -> Result<u64, Halt> {
+        self.call(at, |replay| replay.agree(at, own), |live| live.agree(at, own))
+    }
+
+    fn refuse_preemption(&mut self, at: ExecutionPoint) -> Result<(), Halt> {
+        self.call(at, |replay| replay.refuse_preemption(at), |_| Ok(()))
     }
 
     fn run_until(&mut self, at: ExecutionPoint) -> Result<Until, Halt> {

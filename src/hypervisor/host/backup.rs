@@ -3,6 +3,7 @@
 
 mod recovery;
 mod restoration;
+mod verification;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,20 +15,19 @@ use lockstep_machine::log::boot::decode_boot;
 use lockstep_machine::log::codec::Encoder;
 use lockstep_machine::log::entry::Entry;
 use lockstep_machine::log::stream::{EntryStream, StreamError};
-use lockstep_machine::machine::divergence::possible_cause;
 use lockstep_machine::machine::interface::{EndReason, Halt};
 use lockstep_machine::machine::packets::Packets;
 use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::machine::vcpu::host_cpuid;
-use lockstep_machine::machine::{Machine, MachineError, Tracking, cpuid};
+use lockstep_machine::machine::{Machine, MachineError, Revision, Tracking, cpuid};
 use lockstep_machine::os::clock::boot_clock_ns;
-use lockstep_replication::StopReason;
 use lockstep_replication::backup::{Action, Backup};
 use lockstep_replication::common::Replica;
 use lockstep_replication::input::Input;
 use lockstep_replication::message::{Envelope, Message, Refusal};
 use lockstep_replication::output_gate::{Gated, Protection};
 use lockstep_replication::phase::Phase;
+use lockstep_replication::{Pairing, StopReason};
 use lockstep_store::machine_log;
 use lockstep_transport::{Service, Stream};
 use tokio::task::JoinHandle;
@@ -111,6 +111,10 @@ pub(super) struct BackupRole {
     first_checkpoint: Incomplete,
     /// Bytes of the next recovered batch that the snapshot covers.
     skip_bytes: usize,
+    /// The recovered log has a cut. The entries from there to below this number are not replayed.
+    skipped_to: Option<u64>,
+    /// The entry that the guest is running towards, and since when.
+    goal: Option<(u64, Instant)>,
     /// This host may run the machine, as soon as it has replayed the log.
     may_go_live: bool,
     /// Messages wait until this has finished.
@@ -134,6 +138,8 @@ impl BackupRole {
             checkpoint: None,
             first_checkpoint: Incomplete::default(),
             skip_bytes: 0,
+            skipped_to: None,
+            goal: None,
             may_go_live: false,
             flushing: None,
             connects_in: Duration::ZERO,
@@ -171,8 +177,18 @@ impl<'a> Driver<'a> {
     /// Checks that this host can follow the guest, and configures its devices.
     fn prepare_for(&mut self, boot: &Boot) -> Result<(), PairError> {
         self.host.check_kind(boot)?;
-        if !self.host.me.allows_other_cpu()
-            && let Some(difference) = cpuid::difference_in_kind(&boot.cpuid, &host_cpuid().map_err(MachineError::Kvm)?)
+        self.host.adopt(boot)?;
+        let primary = self.host.connection.as_ref().and_then(|connection| connection.peer_terms.as_ref());
+        let difference = match primary.filter(|_| Revision::of(boot) >= Revision::V6) {
+            // Such a guest may have left the kind of host that booted it.
+            Some(primary) => (primary.kind != self.host.terms.kind).then(|| {
+                format!("the primary runs on `{}`, and this host on `{}`", primary.kind, self.host.terms.kind)
+            }),
+            None => cpuid::difference_in_kind(&boot.cpuid, &host_cpuid().map_err(MachineError::Kvm)?),
+        };
+        if let Some(difference) = difference
+            && self.host.pairing == Pairing::Equal
+            && !self.host.me.allows_other_cpu()
         {
             return Err(HostError::OtherCpu(difference).into());
         }
@@ -204,6 +220,9 @@ impl<'a> Driver<'a> {
     fn replay(&mut self, first: u64, count: u32, log: Bytes, sent_at: u64) {
         if let Some(incoming) = self.host.guest.as_ref().and_then(Guest::incoming) {
             self.host.rate.add(log.len() as u64);
+            if self.protocol.common().is_verified() {
+                incoming.verify(self.protocol.awaited());
+            }
             incoming.push(self.role.entries.drain(..), sent_at);
             if let Some(copy) = &mut self.host.log_copy {
                 copy.append(Batch { first, count, bytes: log.into(), ..Batch::default() });
@@ -227,7 +246,9 @@ impl<'a> Driver<'a> {
         self.role.may_go_live = true;
         if let Some(guest) = &self.host.guest {
             let generation = self.protocol.common().generation;
-            guest.go_live(Encoder::continuing(self.role.stream.decoder()), generation);
+            let encoder = Encoder::continuing(self.role.stream.decoder());
+            let after_cut = self.role.skipped_to.map(|entries| Encoder::after_cut(entries, encoder.clock_ns()));
+            guest.go_live(after_cut.unwrap_or(encoder), generation);
         }
         self.take_over_ended();
     }
@@ -244,7 +265,7 @@ impl<'a> Driver<'a> {
     fn on_connected(&mut self, stream: std::io::Result<Stream>) -> Result<(), PairError> {
         match stream {
             Ok(stream) => {
-                self.host.connection = Some(Connection::new(stream));
+                self.host.connection = Some(Connection::with_terms(stream, self.host.terms.clone()));
                 self.feed(Input::Connected)
             }
             Err(error) => {
@@ -273,13 +294,7 @@ impl<'a> Driver<'a> {
                 self.take_over_ended();
                 Ok(())
             }
-            Err(Halt::Diverged(divergence)) => {
-                let cause = self.host.guest.as_ref().and_then(|guest| possible_cause(&guest.boot));
-                let cause = cause.map(|cause| format!(" (a possible cause: {cause})")).unwrap_or_default();
-                let (entry, text) = (divergence.entry, format!("{divergence}{cause}").into());
-                self.host.divergence = Some(divergence);
-                self.feed(Input::Diverged { entry, text })
-            }
+            Err(Halt::Diverged(divergence)) => self.on_divergence(divergence),
             Err(halt) => Err(halt.into()),
         }
     }
@@ -291,8 +306,10 @@ impl RoleDriver for Driver<'_> {
     async fn step(&mut self) -> Result<(), PairError> {
         let network = self.role.forwards_until.and(self.host.backends.network.clone());
         let has_backlog = self.role.checkpoint.as_ref().is_some_and(Checkpoint::has_backlog);
+        let verified_log = self.verified_log();
         tokio::select! {
             biased;
+            () = verification::news(verified_log) => self.on_replay_news(),
             event = self.host.next(self.protocol.next_deadline()) => self.on_event(event),
             stream = connected(&mut self.role.connecting) => self.on_connected(stream),
             rest = flushed(&mut self.role.flushing) => self.on_flushed(rest),
@@ -462,10 +479,10 @@ impl RoleDriver for Driver<'_> {
         match report {
             VcpuReport::WentLive(recording) => {
                 recording.events.start_timer();
+                let entries = self.continue_log()?;
                 if let Some(guest) = &mut self.host.guest {
                     guest.mode = Mode::Recording(recording);
                 }
-                let entries = self.role.stream.decoder().entries();
                 self.feed(Input::WentLive { entries })
             }
             VcpuReport::Done(done) => self.on_done(done),
@@ -494,9 +511,11 @@ impl RoleDriver for Driver<'_> {
         {
             network.end_forwarding();
         }
+        self.watch_progress();
         // A backup whose own image has failed cannot take over, and reports that.
         match self.host.backends.disk.as_ref().and_then(|disk| disk.broken()) {
             Some(error) if self.protocol.phase() == Phase::Following => {
+                self.protocol.set_pairing(Pairing::Equal);
                 let entry = self.protocol.common().executed;
                 self.feed(Input::Diverged { entry, text: error.to_string().into() })
             }
@@ -515,7 +534,7 @@ impl RoleDriver for Driver<'_> {
         match (&self.host.stopped, reason) {
             (Some(StopReason::Ended), Some(reason)) => {
                 if let Some(log) = &mut self.host.machine_log {
-                    if log.until_durable(self.protocol.common().entries).await {
+                    if log.until_durable(self.protocol.common().entries).await && log.end_after_cut().await {
                         self.host.backends.set_durable(u64::MAX);
                     }
                     log.end().await;

@@ -16,6 +16,8 @@ use lockstep_transport::accept::Acceptor;
 use lockstep_transport::features::Features;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 
+use super::terms::Terms;
+
 /// Bytes read from the socket at a time.
 const READ_BYTES: usize = 256 << 10;
 
@@ -60,6 +62,9 @@ pub struct Connection {
     traffic: Traffic,
     /// What the peer has announced.
     features: Option<Features>,
+    pub(super) peer_terms: Option<Terms>,
+    /// What this host announces.
+    pub(super) terms: Terms,
 }
 
 /// An event on a connection.
@@ -105,6 +110,10 @@ fn frame_kind(kind: Kind) -> FrameKind {
 impl Connection {
     /// Takes over a connected stream.
     pub fn new(stream: Stream) -> Self {
+        Self::with_terms(stream, Terms::default())
+    }
+
+    pub(super) fn with_terms(stream: Stream, terms: Terms) -> Self {
         Connection {
             stream,
             inbox: Vec::new(),
@@ -115,12 +124,14 @@ impl Connection {
             collects: false,
             traffic: Traffic::default(),
             features: None,
+            peer_terms: None,
+            terms,
         }
     }
 
     /// Takes over a stream, and waits for the peer's hello.
-    async fn greeted(stream: Stream) -> Result<Self, ChannelError> {
-        let mut connection = Self::new(stream);
+    async fn greeted(stream: Stream, terms: Terms) -> Result<Self, ChannelError> {
+        let mut connection = Self::with_terms(stream, terms);
         loop {
             let arrived = &connection.inbox[connection.used..connection.filled];
             match frame::parse(arrived)? {
@@ -253,12 +264,16 @@ impl Listener {
 
     /// The next connection whose hello has been received, but not handled. Cancelling the wait loses nothing.
     pub async fn accept(&mut self) -> Connection {
-        let greet = |stream, address| async move {
-            let greeted = Connection::greeted(stream).await;
-            let failed = |error: &ChannelError| {
+        self.accept_with(&Terms::default()).await
+    }
+
+    pub(super) async fn accept_with(&mut self, terms: &Terms) -> Connection {
+        let greet = |stream, address| {
+            let greeted = Connection::greeted(stream, terms.clone());
+            let failed = move |error: &ChannelError| {
                 tracing::debug!(%address, error = error as &dyn std::error::Error, "no hello on the logging channel");
             };
-            greeted.inspect_err(failed).ok()
+            async move { greeted.await.inspect_err(failed).ok() }
         };
         self.acceptor.next(|| self.socket.accept(), greet).await
     }

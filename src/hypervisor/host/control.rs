@@ -27,7 +27,7 @@ use crate::keeper::{Keeper, Limits, Saved, Tap};
 use crate::migration::{VmHandle, snapshot};
 use crate::net::port::Port;
 use crate::net::user::tunnel;
-use crate::status::details::{SafeModeCause, SnapshotStatus};
+use crate::status::details::{PairStatus, SafeModeCause, SnapshotStatus};
 use crate::status::{GuestState, Health, Meter, Role, Status, VolumeStatus};
 
 /// A request of the operator to a host's driver.
@@ -108,6 +108,16 @@ impl Summary {
     }
 }
 
+/// How far a host relies on the processors of the others.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ProcessorSettings {
+    /// Even an equal backup must reproduce each output before it leaves.
+    pub verifies_outputs: bool,
+    /// Another kind may have written the log that this host restores.
+    pub may_differ: bool,
+}
+
 /// The status of this host, and the operator's requests.
 pub struct HostControl {
     console: Arc<ConsoleBuffer>,
@@ -133,6 +143,8 @@ pub struct HostControl {
     keeper: OnceLock<Arc<Keeper>>,
     snapshot_after: OnceLock<Duration>,
     snapshot_status: Mutex<Option<SnapshotStatus>>,
+    processors: OnceLock<ProcessorSettings>,
+    pair_status: Mutex<PairStatus>,
 }
 
 /// Maximum number of events that wait for a receiver.
@@ -166,6 +178,8 @@ impl HostControl {
             keeper: OnceLock::new(),
             snapshot_after: OnceLock::new(),
             snapshot_status: Mutex::new(None),
+            processors: OnceLock::new(),
+            pair_status: Mutex::default(),
         })
     }
 
@@ -297,6 +311,20 @@ impl HostControl {
         *self.snapshot_status.lock().unwrap_or_else(PoisonError::into_inner) = status;
     }
 
+    /// Only the first call has an effect, and only before the host runs.
+    #[doc(hidden)]
+    pub fn set_processors(&self, settings: ProcessorSettings) {
+        let _ = self.processors.set(settings);
+    }
+
+    pub(super) fn processors(&self) -> ProcessorSettings {
+        self.processors.get().copied().unwrap_or_default()
+    }
+
+    pub(super) fn set_pair_status(&self, status: PairStatus) {
+        *self.pair_status.lock().unwrap_or_else(PoisonError::into_inner) = status;
+    }
+
     /// The VM's events from now on, as this host sees them.
     pub fn events(&self) -> broadcast::Receiver<Event> {
         self.events.subscribe()
@@ -421,6 +449,10 @@ impl ControlHandler for HostControl {
 
     fn snapshot_status(&self) -> Option<SnapshotStatus> {
         self.snapshot_status.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn pair_status(&self) -> PairStatus {
+        *self.pair_status.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn address(&self) -> Option<std::net::Ipv4Addr> {

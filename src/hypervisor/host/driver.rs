@@ -101,6 +101,9 @@ where
         self.on_messages()?;
         loop {
             self.settle()?;
+            if let Some(guest) = &self.host.guest {
+                guest.safe_mode.set_checks_states(self.protocol.common().is_verified());
+            }
             self.run_protocol()?;
             if let Some(next_role) = self.next_role.take() {
                 self.report();
@@ -226,6 +229,7 @@ where
             let next = connection.next_message();
             if let Ok(Some(Envelope { message: Message::Hello(hello), .. })) = &next {
                 self.host.peer_features = connection.features(hello);
+                self.protocol.set_pairing(self.host.agree_with(hello.role));
             }
             match next {
                 Ok(Some(envelope)) => match self.examine(&envelope) {

@@ -321,6 +321,11 @@ impl Guest {
         }
     }
 
+    /// Interrupts the guest once, if it runs at this moment.
+    pub(super) fn kick(&self) {
+        self.thread.iter().for_each(VcpuThread::kick);
+    }
+
     /// Waits for the next report of the vCPU thread; forever after its last one.
     pub async fn next_report(&mut self) -> VcpuReport {
         match self.reports.recv().await {
@@ -381,10 +386,17 @@ struct HostRoleChange {
 }
 
 impl RoleChange<IncomingSource, OutgoingLog> for HostRoleChange {
-    fn go_live(&mut self, replay: Replayer<IncomingSource>, _: ExecutionPoint) -> Result<Recorder<OutgoingLog>, Halt> {
+    fn go_live(
+        &mut self,
+        mut replay: Replayer<IncomingSource>,
+        _: ExecutionPoint,
+    ) -> Result<Recorder<OutgoingLog>, Halt> {
         let Shared { environment, clock, permission, schedule, .. } = &*self.shared;
         let permission = permission.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let (encoder, generation) = permission.unwrap_or_default();
+        let (mut encoder, generation) = permission.unwrap_or_default();
+        if replay.source_mut().has_diverged() {
+            encoder = Encoder::after_cut(encoder.entries(), replay.tally().clock_ns);
+        }
         // Do this on the vCPU thread, which may block while it waits for an image.
         if let Some(disk) = &environment.backends.disk {
             disk.on_own_thread(move |disk| disk.take_over(generation)).map_err(failed("continue using the disk"))?;

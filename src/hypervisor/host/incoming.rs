@@ -8,9 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
 use lockstep_machine::log::entry::Entry;
+use lockstep_machine::machine::divergence::Divergence;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::Halt;
 use lockstep_machine::machine::safepoint::{NO_LIMIT, Safepoints};
+use tokio::sync::Notify;
 
 use crate::execution::replayer::{Next, Source};
 
@@ -45,6 +47,14 @@ struct State {
     marks: VecDeque<Mark>,
     executed_sent_at: u64,
     ending: Ending,
+    /// The pair is verified, so the machine may go live where it has diverged.
+    is_verified: bool,
+    /// It has diverged, and takes no more entries.
+    has_diverged: bool,
+    /// Where, until the channel thread has asked.
+    divergence: Option<Box<Divergence>>,
+    /// The entry that the guest should have reached long ago.
+    overdue: Option<u64>,
 }
 
 /// The queue between the channel thread and the vCPU thread.
@@ -54,6 +64,9 @@ pub struct Incoming {
     safepoints: Safepoints,
     /// Entries that the vCPU thread has taken.
     executed: AtomicU64,
+    /// The channel thread waits until so many are taken.
+    awaited: AtomicU64,
+    news: Notify,
 }
 
 /// See [`Incoming::is_full`].
@@ -79,12 +92,18 @@ impl Incoming {
             marks: VecDeque::new(),
             executed_sent_at: 0,
             ending: Ending::Open,
+            is_verified: false,
+            has_diverged: false,
+            divergence: None,
+            overdue: None,
         };
         Arc::new(Incoming {
             state: Mutex::new(state),
             more: Condvar::new(),
             safepoints,
             executed: AtomicU64::new(entries),
+            awaited: AtomicU64::new(0),
+            news: Notify::new(),
         })
     }
 
@@ -95,6 +114,9 @@ impl Incoming {
     /// Channel thread: adds entries that were sent at `sent_at`.
     pub fn push(&self, entries: impl IntoIterator<Item = Entry>, sent_at: u64) {
         let mut state = self.state();
+        if state.has_diverged {
+            return;
+        }
         for entry in entries {
             self.extend_run(&state, entry.at);
             state.entries.push_back(entry);
@@ -103,6 +125,36 @@ impl Incoming {
         let entries = state.next;
         mark(&mut state.marks, Mark { entries, horizon: None, sent_at });
         self.wake(state);
+    }
+
+    /// Channel thread: the pair is verified, and its primary may wait for the entries below `awaited`.
+    pub(super) fn verify(&self, awaited: Option<u64>) {
+        self.state().is_verified = true;
+        self.awaited.store(awaited.unwrap_or(0), SeqCst);
+    }
+
+    /// Channel thread: waits until awaited entries are executed, or the machine has diverged.
+    pub(super) async fn news(&self) {
+        self.news.notified().await;
+    }
+
+    pub(super) fn take_divergence(&self) -> Option<Box<Divergence>> {
+        self.state().divergence.take()
+    }
+
+    pub(super) fn has_diverged(&self) -> bool {
+        self.state().has_diverged
+    }
+
+    /// The entry that the guest is running towards, or the number after a log that has ended.
+    pub(super) fn goal(&self) -> Option<u64> {
+        let (state, executed) = (self.state(), self.executed.load(SeqCst));
+        (!state.has_diverged && (executed < state.next || state.ending == Ending::GoLive)).then_some(executed)
+    }
+
+    /// Channel thread: a guest that is interrupted before it reaches this entry has diverged.
+    pub(super) fn set_overdue(&self, entry: u64) {
+        self.state().overdue = Some(entry);
     }
 
     /// Whether so many entries wait for the vCPU that those of a recovered log have to wait.
@@ -197,6 +249,10 @@ pub struct IncomingSource {
 }
 
 impl IncomingSource {
+    pub(super) fn has_diverged(&self) -> bool {
+        self.incoming.has_diverged()
+    }
+
     /// Waits for an entry, or, if `beyond` is given, for a horizon after it. Returns the horizon, or `None` for an
     /// entry.
     fn fill(&mut self, at: ExecutionPoint, beyond: Option<ExecutionPoint>) -> Result<Option<ExecutionPoint>, Halt> {
@@ -247,8 +303,28 @@ impl Source for IncomingSource {
         if entry.is_some() {
             self.number += 1;
             self.incoming.executed.store(self.number, SeqCst);
+            let awaited = self.incoming.awaited.load(SeqCst);
+            if self.number == awaited || self.number < awaited && self.taken.is_empty() {
+                self.incoming.news.notify_one();
+            }
         }
         entry
+    }
+
+    fn is_stuck(&self) -> bool {
+        self.incoming.state().overdue == Some(self.number)
+    }
+
+    fn on_divergence(&mut self, divergence: Box<Divergence>) -> Halt {
+        let (mut state, at) = (self.incoming.state(), divergence.at);
+        if !state.is_verified {
+            return Halt::Diverged(divergence);
+        }
+        (state.has_diverged, state.divergence, state.running_at) = (true, Some(divergence), None);
+        (state.entries, self.taken) = Default::default();
+        drop(state);
+        self.incoming.news.notify_one();
+        self.fill(at, None).expect_err("no entry comes any more")
     }
 
     fn abandoned(&self) -> bool {

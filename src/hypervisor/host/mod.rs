@@ -31,6 +31,7 @@ mod report;
 pub mod snapshot_maker;
 pub mod solo;
 mod state;
+mod terms;
 pub mod vcpu_thread;
 
 use std::path::PathBuf;
@@ -77,7 +78,7 @@ pub enum HostError {
         source: std::io::Error,
     },
     /// This host is not of the kind that booted the guest.
-    #[error("{0}: a backup there may diverge (--allow-other-cpu accepts that)")]
+    #[error("{0}: a backup there may diverge (--allow-other-cpu accepts that, and `primary --any-cpu` makes it safe)")]
     OtherCpu(String),
     /// The guest has a network card, but this host has no network to connect it to.
     #[error("the guest has a network card: name this host's network device with --net, or use `--net user`")]

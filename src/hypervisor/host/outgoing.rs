@@ -52,6 +52,7 @@ struct State {
     stalled: bool,
     /// The log is closed, and the machine has to stop.
     closed: bool,
+    has_guest_ended: bool,
     /// The vCPU thread waits for room.
     waits: bool,
     /// See [`Outgoing::set_resting`].
@@ -137,6 +138,11 @@ impl Outgoing {
     /// The number of the next entry.
     pub fn next(&self) -> u64 {
         self.state().next
+    }
+
+    /// Whether the guest has ended, even if it still waits for its disk.
+    pub(super) fn has_guest_ended(&self) -> bool {
+        self.state().has_guest_ended
     }
 
     /// The schedule of the checkpoints for the last backup that got any.
@@ -312,6 +318,10 @@ impl Log for OutgoingLog {
 
     fn flushed(&mut self) {
         self.0.change_gathered(Gathered::on_flush);
+    }
+
+    fn ends(&mut self) {
+        self.0.state().has_guest_ended = true;
     }
 
     fn idle(&mut self) {

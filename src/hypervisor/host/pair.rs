@@ -18,7 +18,7 @@ use lockstep_machine::machine::divergence::{Divergence, possible_cause};
 use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::os::host_events::HostEvents;
 use lockstep_machine::os::task;
-use lockstep_replication::{Identity, Settings, StopReason};
+use lockstep_replication::{Identity, Pairing, Settings, StopReason};
 
 use super::arbiter_client::{ArbiterClient, Times};
 use super::backends::HostBackends;
@@ -30,6 +30,7 @@ use super::machine_log::NewLog;
 use super::machine_log::earlier::BootArbiter;
 use super::outgoing::Outgoing;
 use super::state::{HostState, NextRole};
+use super::terms::Terms;
 use super::{LogSettings, Outcome, PairError, backup, primary, relief, system};
 use crate::control::handler::ControlHandler;
 use crate::migration::source;
@@ -97,6 +98,8 @@ pub async fn run_host(site: HostConfig, start: Start) -> Result<PairEnd, PairErr
     let relief = control.keeper().map(|keeper| task::spawn(relief::follow(keeper.clone(), control.clone())));
     let arbiter = BootArbiter::new(arbiter, matches!(start, Start::Primary(_)));
     let mut host = HostState {
+        terms: Terms::new(&me, control.processors().verifies_outputs),
+        pairing: Pairing::Equal,
         arbiter_client: ArbiterClient::new(arbiter.clone(), me.clone(), Times::default())
             .map_err(system("start the arbiter's threads"))?,
         settings,
@@ -164,13 +167,9 @@ async fn run_roles(
         next_role = match next_role {
             NextRole::Primary(protocol) => primary::Driver::survivor(host, protocol)?.drive().await?,
             NextRole::Backup(protocol) => backup::Driver::handed_over(host, protocol).drive().await?,
-            NextRole::Over
-                if rejoin
-                    && host.stop_by.is_none()
-                    && matches!(host.stopped, Some(StopReason::Lost { .. } | StopReason::Fenced { .. })) =>
-            {
+            NextRole::Over if rejoin && host.stop_by.is_none() && has_lost_machine(host) => {
                 tracing::warn!("the machine runs on another host; joining as its backup");
-                host.stopped = None;
+                (host.stopped, host.divergence) = (None, None);
                 host.connection = None;
                 if let Some(guest) = host.guest.take() {
                     guest.stop().await;
@@ -187,9 +186,18 @@ async fn run_roles(
     }
 }
 
+/// Whether this host has stopped because another one has won the machine.
+fn has_lost_machine(host: &HostState) -> bool {
+    matches!(host.stopped, Some(StopReason::Lost { .. } | StopReason::Fenced { .. }))
+        || matches!(host.stopped, Some(StopReason::Diverged { .. }))
+            && host.pairing == Pairing::Verified
+            && host.divergence.is_some()
+}
+
 /// Creates the machine; its guest starts later.
-fn prepare(host: &HostState, boot: &Boot) -> Result<(AnyMachine, Recording), PairError> {
+fn prepare(host: &mut HostState, boot: &Boot) -> Result<(AnyMachine, Recording), PairError> {
     host.check_kind(boot)?;
+    host.adopt(boot)?;
     let machine = AnyMachine::create(boot, host.tracking()).map_err(PairError::Machine)?;
     let safepoints = machine.safepoints();
     host.control.watch(safepoints.clone());
@@ -201,10 +209,18 @@ fn prepare(host: &HostState, boot: &Boot) -> Result<(AnyMachine, Recording), Pai
     Ok((machine, Recording { events, outgoing }))
 }
 
-/// The report of a host that cannot restore its guest, if no other host could either.
+/// The report of a host whose restore has diverged. The guest has ended if no other host could do better.
 fn loss(host: &HostState) -> Option<ExitReport> {
-    let guest =
-        host.guest.as_ref().filter(|guest| host.divergence.is_some() && possible_cause(&guest.boot).is_none())?;
+    let (guest, divergence) = host.guest.as_ref().zip(host.divergence.as_ref())?;
+    let in_cluster = || host.control.processors().may_differ.then(|| "the cluster has several kinds".into());
+    if let Some(difference) = possible_cause(&guest.boot).or_else(in_cluster) {
+        return Some(ExitReport::failure(format!(
+            "its log has diverged at entry {}, and may need the processor that wrote it ({difference}). To boot it from \
+             its volumes instead: lockstep protect {} --boot-anew",
+            divergence.entry,
+            host.me.vm()
+        )));
+    }
     let cause = guest.safe_mode.suspect().map(|suspect| format!(" ({suspect})")).unwrap_or_default();
     let text = format!("the guest is lost, because the replay of its log diverges{cause}");
     Some(ExitReport { ended: true, crashed: true, ..ExitReport::failure(text) })

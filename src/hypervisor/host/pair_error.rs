@@ -19,6 +19,11 @@ pub enum PairError {
     /// This option does not go with the guest's stock kernel.
     #[error("cannot run a stock kernel (--kernel): {0}")]
     StockKernel(NeedsReplay),
+    /// No backup can verify this guest's outputs.
+    #[error(
+        "--verify-outputs needs a guest that was booted with it or with --any-cpu, and excludes --release-on quorum"
+    )]
+    CannotVerify,
 }
 
 /// An option that needs the deterministic machine.

@@ -11,20 +11,20 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use bytes::Bytes;
-use divergence::BackOff;
+use divergence::{BackOff, Divergences};
 use horizon::HorizonTimer;
 use lockstep_machine::any::AnyMachine;
 use lockstep_machine::log::boot::encode_boot;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{Control, EndReason, Halt};
 use lockstep_machine::os::clock::wall_clock_ns;
+use lockstep_replication::StopReason;
 use lockstep_replication::common::Replica;
 use lockstep_replication::input::Input;
 use lockstep_replication::message::{Message, Operation, Refusal};
 use lockstep_replication::output_gate::{Gated, Protection};
 use lockstep_replication::phase::Phase;
 use lockstep_replication::primary::{Action, NoSwitch, Primary};
-use lockstep_replication::{ReleaseOn, StopReason};
 use lockstep_store::machine_log;
 
 use super::backends::HostBackends;
@@ -32,8 +32,8 @@ use super::channel::Connection;
 use super::control::Reply;
 use super::driver::{self, RoleDriver};
 use super::guest::{Guest, Mode, Recording, VcpuReport};
-use super::machine_log::News;
 use super::machine_log::snapshots::SnapshotThread;
+use super::machine_log::{HostLog, News};
 use super::outgoing::Batch;
 use super::state::{HostState, NextRole, refuse};
 use super::{PairError, log_copy};
@@ -72,9 +72,14 @@ pub(super) struct PrimaryRole {
     snapshots: Option<SnapshotThread>,
     /// The machine log has no snapshot from after the last divergence yet.
     needs_snapshot: bool,
+    /// Another processor has written the machine log so far. No restore should need both.
+    wants_snapshot: bool,
+    /// Outputs are held because of a cut of the machine log.
+    follows_cut: bool,
     /// The guest waits, because the machine log is short of room.
     is_slowed: bool,
     back_off: BackOff,
+    divergences: Divergences,
 }
 
 impl PrimaryRole {
@@ -95,8 +100,11 @@ impl PrimaryRole {
             awaited_end: 0,
             snapshots: None,
             needs_snapshot: false,
+            wants_snapshot: false,
+            follows_cut: false,
             is_slowed: false,
             back_off: BackOff::default(),
+            divergences: Divergences::default(),
         }
     }
 }
@@ -130,7 +138,18 @@ impl<'a> Driver<'a> {
         host.backends.go_live(protocol.common().generation, Protection::HeldFrom(0))?;
         host.control.set_live(true);
         host.operate();
-        let mut driver = Self::with(host, protocol, PrimaryRole::new(None, recording));
+        let needs_snapshot = host.machine_log.as_ref().is_some_and(HostLog::is_cut);
+        let wants_snapshot = protocol.common().is_verified() || host.control.processors().may_differ;
+        let mut driver = Self::with(
+            host,
+            protocol,
+            PrimaryRole {
+                needs_snapshot,
+                wants_snapshot,
+                follows_cut: needs_snapshot,
+                ..PrimaryRole::new(None, recording)
+            },
+        );
         let missing = driver.host.guest.as_mut().and_then(|guest| guest.since_checkpoint.take());
         if let (Some(missing), Some(vm), Phase::Protected) = (missing, driver.host.vm(), driver.protocol.phase()) {
             driver.begin_source(0, vm, Some(missing));
@@ -267,7 +286,7 @@ impl<'a> Driver<'a> {
             guest.ended = Some(reason);
         }
         // The last outputs leave when they are durable.
-        let holds = self.host.machine_log.as_ref().is_some_and(|log| log.release_on() != ReleaseOn::Backup);
+        let holds = self.host.machine_log.as_ref().is_some_and(HostLog::holds_outputs);
         let end = if holds { self.role.recording.outgoing.next() } else { 0 };
         self.feed_when_durable(end, Input::GuestEnded)?;
         // If this ended a transfer, entries after its cut are free now, and the copy of the log needs them.
@@ -509,6 +528,7 @@ impl RoleDriver for Driver<'_> {
         self.on_logged()?;
         self.host.backends.disk.iter().for_each(|disk| disk.remind());
         self.tend_machine_log();
+        self.tend_cut()?;
         self.begin_transfer();
         // If another host has taken over the image, this host has lost, whatever the protocol knows.
         match self.host.backends.disk.as_ref().and_then(|disk| disk.lost()) {

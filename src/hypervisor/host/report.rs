@@ -6,7 +6,7 @@ use super::log_copy::LogCopy;
 use super::machine_log::HostLog;
 use super::outgoing::Totals;
 use super::state::HostState;
-use crate::status::details::SafeModeCause;
+use crate::status::details::{PairStatus, SafeModeCause};
 use crate::status::{GuestState, LogKindStatus, Role, SAFE_MODE, Status, TransferStatus};
 use lockstep_machine::log::describe::Kind;
 use lockstep_machine::log::summary::Total;
@@ -54,6 +54,8 @@ fn common<'a>(host: &mut HostState, replica: &'a ReplicaCommon, counts: bool) ->
     let cause = safe_mode.map(|mode| SafeModeCause { has_diverged: mode.is_forced(), suspect: mode.suspect() });
     let is_safe = cause.is_some();
     host.control.set_safe_mode_cause(cause);
+    let verifies_outputs = replica.is_verified() && replica.peer.is_some() && host.connection.is_some();
+    host.control.set_pair_status(PairStatus { any_cpu: host.terms.takes_any_cpu, verifies_outputs });
     let log_kinds =
         logged.map(|totals| kinds(totals, host.kind_rates.per_second(&totals), is_safe)).unwrap_or_default();
     let machine_log = host.machine_log.as_ref().and_then(HostLog::status);

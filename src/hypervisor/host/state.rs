@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_machine::machine::Tracking;
 use lockstep_machine::machine::divergence::Divergence;
 use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::machine::{Revision, Tracking};
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_machine::os::task;
 use lockstep_machine::stock;
 use lockstep_replication::claim::Answer;
-use lockstep_replication::message::{Envelope, Message, Operation, Refusal};
+use lockstep_replication::message::{self, Envelope, Message, Operation, Refusal};
 use lockstep_replication::output_gate::Gated;
-use lockstep_replication::{Identity, Method, ReleaseOn, Settings, StopReason};
+use lockstep_replication::{Identity, Method, Pairing, ReleaseOn, Settings, StopReason};
 use lockstep_transport::timer::Timer;
 
 use super::LogSettings;
@@ -27,6 +27,7 @@ use super::guest::{Environment, Guest, VcpuReport, vcpu_report};
 use super::log_copy::{self, LogCopy};
 use super::machine_log::{HostLog, NewLog, News, news};
 use super::pair_error::{NeedsReplay, PairError};
+use super::terms::Terms;
 use crate::migration::{VmHandle, source};
 use crate::status::Role;
 
@@ -73,6 +74,10 @@ pub(super) struct HostState {
     pub next_peer: usize,
     /// The features of the replica that has sent the last hello.
     pub peer_features: lockstep_transport::features::Features,
+    /// What this host announces to the next replica.
+    pub terms: Terms,
+    /// How it works with the last one.
+    pub pairing: Pairing,
     pub connection: Option<Connection>,
     pub guest: Option<Guest>,
     pub log_copy: Option<LogCopy>,
@@ -111,10 +116,32 @@ impl HostState {
             report = vcpu_report(&mut self.guest) => Event::Vcpu(report),
             answer = self.arbiter_client.answer() => Event::Answer(answer),
             () = self.timer.until(deadline_ns.map_or(refresh_ns, |at| at.min(refresh_ns))) => Event::Time,
-            connection = self.listener.accept() => Event::Accepted(connection),
+            connection = self.listener.accept_with(&self.terms) => Event::Accepted(connection),
             request = self.control.requested() => Event::Requested(request),
             news = news(&mut self.machine_log), if has_room => Event::Log(news),
         }
+    }
+
+    /// Decides how to work with the peer whose hello has arrived.
+    pub fn agree_with(&mut self, peer_role: message::Role) -> Pairing {
+        let both = self.connection.as_ref().and_then(|it| Some((&it.terms, it.peer_terms.as_ref()?)));
+        self.pairing = match peer_role {
+            message::Role::Backup => both.map(|(own, backup)| own.pairing(backup)),
+            message::Role::Primary => {
+                self.terms.verifies_outputs = both.is_some_and(|(_, primary)| primary.verifies_outputs);
+                both.map(|(own, primary)| primary.pairing(own))
+            }
+        }
+        .unwrap_or(Pairing::Equal);
+        self.pairing
+    }
+
+    /// Sets the terms for the machine that this host is about to have.
+    pub fn adopt(&mut self, boot: &Boot) -> Result<(), PairError> {
+        let ignores_backup = self.machine_log.as_ref().is_some_and(|log| log.release_on() == ReleaseOn::Quorum);
+        self.terms.takes_any_cpu = Revision::of(boot) >= Revision::V6 && !ignores_backup;
+        self.terms.takes_checkpoints = self.takes_checkpoints();
+        if self.terms.verifies_outputs && !self.terms.takes_any_cpu { Err(PairError::CannotVerify) } else { Ok(()) }
     }
 
     /// Takes over what the primary decides for both hosts.
@@ -139,8 +166,8 @@ impl HostState {
 
     /// Outputs that wait for the machine log may leave as far as it is durable.
     pub fn let_out_durable(&self) {
-        if let Some(log) = self.machine_log.as_ref().filter(|log| log.release_on() != ReleaseOn::Backup) {
-            self.backends.set_durable(log.durable());
+        if let Some(log) = &self.machine_log {
+            self.backends.set_durable(if log.holds_outputs() { log.durable() } else { u64::MAX });
         }
     }
 

@@ -30,11 +30,20 @@ pub struct Tap {
     wants_state: bool,
     /// The machine was asked for it, and has not handed it out yet.
     awaits_state: bool,
+    /// The end of a replayed preemption, which the machine may still refuse. A replay drops a state that lacks it.
+    last_part: Option<(ExecutionPoint, Part)>,
 }
 
 impl Tap {
     pub(super) fn new(shared: Arc<Shared>, pages: Pages, clock_ns: u64, wall_offset_ns: u64) -> Self {
-        Tap { shared, pages, clock_ns, wall_offset_ns, wants_state: false, awaits_state: false }
+        Tap { shared, pages, clock_ns, wall_offset_ns, wants_state: false, awaits_state: false, last_part: None }
+    }
+
+    /// The machine has gone on, so it has taken the last preemption.
+    fn log_last_part(&mut self) {
+        if let Some((at, part)) = self.last_part.take() {
+            self.log(at, Body::Preemption(Box::new(part)));
+        }
     }
 
     fn is_on(&self) -> bool {
@@ -43,6 +52,7 @@ impl Tap {
 
     /// Logs an entry, and returns its body.
     fn log(&mut self, at: ExecutionPoint, body: Body) -> Body {
+        self.log_last_part();
         let entry = Entry { at, body };
         if self.is_on() {
             let mut stretch = self.shared.stretch();
@@ -79,7 +89,10 @@ impl Tap {
                 return Event::Disk(completions);
             }
             Event::Preemption(ref parts) => {
-                parts.iter().for_each(|part| drop(self.log(at, Body::Preemption(Box::new(part.clone())))));
+                for part in parts {
+                    self.log_last_part();
+                    self.last_part = Some((at, part.clone()));
+                }
                 return event;
             }
             // A digest and the end are logged when the machine reports them.
@@ -136,7 +149,19 @@ impl<I: Inputs> Inputs for Tapped<'_, I> {
         Ok(value)
     }
 
+    fn agree(&mut self, at: ExecutionPoint, own: u64) -> Result<u64, Halt> {
+        let value = self.inner.agree(at, own)?;
+        self.log(at, || Body::answer(Question::Entropy, value));
+        Ok(value)
+    }
+
+    fn refuse_preemption(&mut self, at: ExecutionPoint) -> Result<(), Halt> {
+        self.tap.iter_mut().for_each(|tap| tap.last_part = None);
+        self.inner.refuse_preemption(at)
+    }
+
     fn run_until(&mut self, at: ExecutionPoint) -> Result<Until, Halt> {
+        self.tap.iter_mut().for_each(Tap::log_last_part);
         self.inner.run_until(at)
     }
 
@@ -216,6 +241,7 @@ impl<I: Outputs> Outputs for Tapped<'_, I> {
 
     fn captured(&mut self, at: ExecutionPoint, state: Box<MachineState>) -> Result<(), Halt> {
         if let Some(tap) = self.tap.as_mut().filter(|tap| tap.awaits_state) {
+            tap.log_last_part();
             (tap.wants_state, tap.awaits_state) = (false, false);
             tap.shared.stretch().captured(MachineState::clone(&state), |changes| changes.read(&tap.pages));
         }
@@ -241,7 +267,8 @@ impl<I: Outputs> Outputs for Tapped<'_, I> {
     }
 
     fn incident(&mut self, at: ExecutionPoint, incident: &Incident) {
-        if let Some(tap) = self.tap.as_ref().filter(|tap| tap.is_on() && incident.kind != Kind::Healthy) {
+        if let Some(tap) = self.tap.as_mut().filter(|tap| tap.is_on() && incident.kind != Kind::Healthy) {
+            tap.log_last_part();
             tap.shared.stretch().incident(incident.clone());
         }
         self.inner.incident(at, incident);

@@ -30,6 +30,21 @@ pub struct Details {
     /// The guest's `--address` or its lease, if this host runs it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<std::net::Ipv4Addr>,
+    /// How the guest gets along with other processors.
+    #[doc(hidden)]
+    #[serde(flatten)]
+    pub pair: PairStatus,
+}
+
+/// How a guest gets along with other processors.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PairStatus {
+    /// Whether its backup may have any processor.
+    pub any_cpu: bool,
+    /// Whether it has a backup that reproduces each output before that leaves.
+    pub verifies_outputs: bool,
 }
 
 /// What keeps a host from shortening its machine log.

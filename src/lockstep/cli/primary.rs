@@ -11,10 +11,11 @@ use lockstep_cluster::spec::boot::Unkept;
 use lockstep_cluster::spec::protection::Quorum;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::disk::open::Owner;
+use lockstep_hypervisor::host::control::ProcessorSettings;
 use lockstep_hypervisor::host::exit_report::ExitReport;
 use lockstep_hypervisor::host::name_in_use::{RUNS_PATIENCE, has_it, refuse_if_it_runs};
 use lockstep_hypervisor::host::pair::Start;
-use lockstep_machine::machine::cpuid;
+use lockstep_machine::machine::{Revision, cpuid};
 use lockstep_replication::{Method, Settings};
 
 use super::args::handed::HandedArgs;
@@ -24,7 +25,7 @@ use super::args::pair::PairArgs;
 use super::args::protection::{ReleaseArgs, SnapshotArgs, method};
 use super::launch::devices::{disk_of, open_disk, open_port_of};
 use super::launch::replica::{channel_runtime, run_side, with_exit_report};
-use crate::boot::boot;
+use crate::boot::{boot, processor};
 
 /// Run a guest as the primary of a pair: waits for a backup, then boots the guest. Later, a new backup can join at any
 /// time.
@@ -56,6 +57,11 @@ pub struct PrimaryArgs {
     /// Boot the guest at once, without waiting for a backup
     #[arg(long)]
     start_alone: bool,
+    /// Take backups with any processor and back end. They need release 0.6, and the instruction sets of --cpu
+    ///
+    /// With a backup that differs from this host, the pair works as with --verify-outputs.
+    #[arg(long, conflicts_with_all = ["kernel", "previous_machine"])]
+    any_cpu: bool,
     /// How the backup gets the state of the guest: `replay`, `checkpoint=MS` with the time between two checkpoints, or
     /// `checkpoint=on-demand`, which --kernel implies
     ///
@@ -118,7 +124,12 @@ fn primary(args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
     let protection = launch.protection.unwrap_or_default();
     let mut settings = Settings { start_alone: args.start_alone, ..args.times.settings_for(protection)? };
     let disk = open_disk(disk_of(&launch), Owner::Pair(name), Some(&args.pair.arbiter))?;
-    let boot = boot(name, &launch, disk.as_deref(), Unkept::Warn)?;
+    let mut boot = boot(name, &launch, disk.as_deref(), Unkept::Warn)?;
+    let verifies_outputs = launch.program.verifies_outputs;
+    if !args.any_cpu && !verifies_outputs {
+        // The backup may be of release 0.5.
+        boot.cpuid = processor(&launch, Revision::V5)?;
+    }
     if args.pair.rejoin && args.peer.is_empty() {
         bail!("--rejoin needs --peer, the address of the other host's logging channel");
     }
@@ -196,6 +207,7 @@ fn primary(args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
                 Start::Primary(Box::new(boot))
             }
         };
+        config.control.set_processors(ProcessorSettings { verifies_outputs, may_differ: false });
         args.snapshots.apply(&config.control);
         run_side(config, control, start, listing, keeping).await
     })

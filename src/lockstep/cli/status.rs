@@ -42,11 +42,16 @@ struct Shown {
     status: lockstep_hypervisor::status::Status,
     /// Earlier releases do not say.
     backend: Option<String>,
+    #[serde(flatten)]
+    pair: lockstep_hypervisor::status::details::PairStatus,
 }
 
 impl std::fmt::Display for Shown {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}", self.status)?;
+        if self.pair.verifies_outputs {
+            write!(f, "\n{:<14} leave when the backup has reproduced them", "outputs")?;
+        }
         self.backend.iter().try_for_each(|backend| write!(f, "\n{:<14} {backend}", "back end"))
     }
 }
@@ -69,9 +74,11 @@ pub fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
             let (mut failed, mut answered) = (None, false);
             let addresses = consoles.borrow().clone();
             for address in &addresses {
-                let status = request::details(address, PATIENCE)
-                    .await
-                    .map(|(status, details)| Shown { status, backend: details.backend });
+                let status = request::details(address, PATIENCE).await.map(|(status, details)| Shown {
+                    status,
+                    backend: details.backend,
+                    pair: details.pair,
+                });
                 answered |= status.is_ok();
                 match status {
                     Ok(status) if args.json => text += &serde_json::to_string(&status)?,

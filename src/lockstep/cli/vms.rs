@@ -32,8 +32,11 @@ pub fn run(args: VmsArgs) -> anyhow::Result<ExitCode> {
         note!("no VMs are known to {}", args.cluster.arbiter);
     } else {
         let addresses = String::from_iter(seen.addresses.iter().map(|(name, ip)| format!("{name}: at {ip}\n")));
+        let verified = seen.pairs.iter().filter(|(_, pair)| pair.verifies_outputs);
+        let verified =
+            String::from_iter(verified.map(|(name, _)| format!("{name}: its backup verifies its outputs\n")));
         super::print(&format!(
-            "{}{addresses}{}",
+            "{}{addresses}{verified}{}",
             assessed_vms_table(&seen.view, &seen.figures, &health),
             findings(&health)
         ))?;

@@ -54,7 +54,7 @@ pub(super) fn decode_stored_boot(revision: Revision, bytes: &[u8]) -> Result<Boo
             let (name, memory_bytes, command_line, boot_time_ns, net, disk, cpuid, image) = decode(bytes)?;
             Ok(Boot { name, memory_bytes, command_line, boot_time_ns, net, disk, root: None, cpuid, image })
         }
-        Revision::V4 | Revision::V5 => decode(bytes),
+        Revision::V4 | Revision::V5 | Revision::V6 => decode(bytes),
     }
 }
 

@@ -46,6 +46,11 @@ const STREAM_INPUT: u64 = 8;
 /// Writes that complete before they are stable. Release 0.4 refuses this kind, because it would forget them.
 const DISK_EARLY: u64 = 9;
 
+/// A batch of a machine log that counts as one entry: the entries after it do not continue those before it, and need a
+/// later snapshot. Decoders refuse it.
+#[doc(hidden)]
+pub const CUT: &[u8] = &[EXTENDED, 10];
+
 /// The operator's commands, each at the index that is its number in the log.
 const CONTROLS: [Control; 5] = [Control::Pause, Control::Resume, Control::Reset, Control::Switch, Control::PowerButton];
 
@@ -107,6 +112,12 @@ impl Encoder {
     /// An encoder that continues where `decoder` is: for a backup that goes live.
     pub fn continuing(decoder: &Decoder) -> Self {
         Encoder { state: decoder.state.clone() }
+    }
+
+    /// The encoder after a [`CUT`] that follows so many entries, for a guest whose clock shows `clock_ns`.
+    #[doc(hidden)]
+    pub fn after_cut(entries: u64, clock_ns: u64) -> Self {
+        Encoder { state: State { entries: entries + 1, clock_ns, ..State::default() } }
     }
 
     /// The latest clock value that was encoded, nanoseconds since boot.

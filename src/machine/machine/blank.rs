@@ -62,9 +62,9 @@ impl Blank {
         let root = boot.root.map(root_image::find).transpose()?;
         let vcpu = Vcpu::with_ram(ram.clone(), root, &boot.cpuid, digests)?;
         let power_on_state = vcpu.state()?;
-        let safepoints = Safepoints::new(memory.clone());
+        let safepoints = Safepoints::with_host_word(memory.clone(), vcpu.host_word());
         let pages = Pages::new(ram, vcpu.vm().clone(), safepoints.clone(), digests);
-        let digest = digests.then(|| MemoryDigest::new(pages.count()));
+        let digest = digests.then(|| MemoryDigest::new(pages.count()).of_revision(Revision::of(boot)));
         let filled = vec![0; pages.count().div_ceil(64)];
         Ok(Blank { boot: Arc::new(boot.clone()), vcpu, power_on_state, memory, safepoints, pages, digest, filled })
     }

@@ -71,7 +71,7 @@ pub fn load(boot: &Boot, memory: &Memory) -> Result<u64, BootError> {
 pub(super) fn load_as(revision: Revision, boot: &Boot, memory: &Memory) -> Result<u64, BootError> {
     let command_line = match revision {
         Revision::V3 => 0x7000,
-        Revision::V4 | Revision::V5 => 0x1_0000,
+        Revision::V4 | Revision::V5 | Revision::V6 => 0x1_0000,
     };
     if boot.command_line.len() > MAX_COMMAND_LINE {
         return Err(BootError::CommandLine(boot.command_line.len()));

@@ -16,6 +16,7 @@ use super::cpu::{Cpu, Level};
 use super::revision::Revision;
 use super::snapshot::CpuidLeaf;
 use super::vcpu_state::XSAVE_BYTES;
+use super::vector_state;
 
 /// The leaf that describes the XSAVE state.
 pub(crate) const STATE: u32 = 0xd;
@@ -26,6 +27,9 @@ const LEGACY_BYTES: u32 = 576;
 pub(crate) const MACHINE: u32 = 0x4000_0002;
 /// Bits of a guest's physical addresses, so that it can move to any host with at least as many.
 pub(crate) const ADDRESS_BITS: u32 = 39;
+
+/// For tests: the environment variable with the low four bits of the model that this host reports.
+const MODEL_VARIABLE: &str = "LOCKSTEP_CPU_MODEL";
 
 /// Leaf 1 `ecx`: "a hypervisor is present". Set by lockstep, whether KVM offers it or not.
 pub(crate) const HYPERVISOR: u32 = 1 << 31;
@@ -85,7 +89,8 @@ impl CpuMismatch {
         };
         let bit = (self.needed & !self.offered & !of_cpu).trailing_zeros();
         if bit == u32::BITS {
-            return "use a host of the same vendor with all features of the guest; --cpu boots one with fewer".into();
+            let vendor = if matches!(self.leaf, 0 | STATE | MACHINE) { " of the same vendor" } else { "" };
+            return format!("use a host{vendor} with all features of the guest; --cpu boots one with fewer");
         }
         let name = names.iter().find(|it| it.0 == bit).map_or_else(|| format!("bit {bit}"), |it| it.1.into());
         format!("it lacks {name}, which can depend on its Linux and its microcode; boot the guest anew on this host")
@@ -126,6 +131,9 @@ pub fn template_for(host: &CpuId, cpu: Cpu, revision: Revision) -> Vec<CpuidLeaf
             (false, Level::V1 | Level::V2) => 0,
         };
         more = state_leaves(host, state::LEGACY | usable & registers(host, STATE)[0]);
+        if revision >= Revision::V6 {
+            vector_state::use_common_layout(&mut more);
+        }
         if more.len() > 1 {
             (highest, leaf1) = (STATE, leaf1 | XSAVE);
         }
@@ -190,7 +198,12 @@ impl Description {
         let ([number, host, ..], [components, _, bytes, _]) = (leaf(MACHINE), leaf(STATE));
         Description {
             cpu: Cpu::within([leaf(1)[2], leaf(7)[1], leaf(0x8000_0001)[2]]),
-            revision: if number >= Revision::V5.number() { Revision::V5 } else { Revision::V4 },
+            revision: match number {
+                ..=4 => Revision::V4,
+                6 => Revision::V6,
+                // Also the stock machine.
+                _ => Revision::V5,
+            },
             host,
             components: components | state::LEGACY,
             state_bytes: bytes.clamp(LEGACY_BYTES, XSAVE_BYTES as u32),
@@ -203,8 +216,10 @@ impl Description {
     }
 }
 
-/// Checks that `host` can run a guest with this template: it has the same vendor, and all the features.
+/// Checks that `host` can run a guest with this template: it has all the features, and before [`Revision::V6`] the
+/// same vendor.
 pub fn check(guest: &[CpuidLeaf], host: &CpuId) -> Result<(), CpuMismatch> {
+    let is_portable = Description::of(guest).revision >= Revision::V6;
     // The layout of the XSAVE state is the same for all processors of a vendor.
     for wanted in guest.iter().filter(|wanted| wanted.leaf != STATE || wanted.subleaf == Some(0)) {
         let offered = registers(host, wanted.leaf);
@@ -212,6 +227,7 @@ pub fn check(guest: &[CpuidLeaf], host: &CpuId) -> Result<(), CpuMismatch> {
             let (needed, offered) = (wanted.registers[i], offered[i]);
             let fits = match (wanted.leaf, register) {
                 (0 | 0x8000_0000, "eax") => needed <= offered,
+                (0 | STATE, _) if is_portable => true,
                 (0, _) => needed == offered,
                 (0x8000_0008, "eax") => (needed & 0xff).min(ADDRESS_BITS) <= offered & 0xff,
                 (1, "ecx") => needed & !HYPERVISOR & !offered == 0,
@@ -254,6 +270,14 @@ pub fn difference_in_kind(guest: &[CpuidLeaf], host: &CpuId) -> Option<String> {
     Some(contrast(names[usize::from(there & bit != 0)], names[usize::from(here & bit != 0)]))
 }
 
+/// What besides the model must be equal for two hosts to execute alike, such as `kvm` or `process+efficiency-cores`.
+#[doc(hidden)]
+pub fn kind_of_host() -> String {
+    let (kind, backend) = (super::processors::host_kind(), Backend::current());
+    let name = if backend == Backend::Kvm && kind & host::SOFTWARE != 0 { "pvm" } else { backend.name() };
+    format!("{name}{}", if kind & host::EFFICIENCY_CORES != 0 { "+efficiency-cores" } else { "" })
+}
+
 fn contrast(there: &str, here: &str) -> String {
     format!("the guest booted on {there}, and this host has {here}")
 }
@@ -275,6 +299,9 @@ pub(super) fn complete(supported: &mut CpuId, host_kind: u32, backend: Backend) 
                 _ => {}
             }
         }
+    }
+    if let Some(model) = std::env::var(MODEL_VARIABLE).ok().and_then(|text| text.parse::<u32>().ok()) {
+        entries.iter_mut().filter(|it| it.function == 1).for_each(|it| it.eax = it.eax & !0xf0 | (model & 15) << 4);
     }
     *supported = CpuId::from_entries(&entries).expect("KVM has fewer leaves than it has room for");
 }
@@ -356,9 +383,10 @@ mod tests {
         (highest.ebx, highest.ecx, highest.edx, features.eax) = (0, 0, 0, 0);
         assert_eq!(template(&intel), template(&host()));
         assert_eq!(check(&template(&intel), &intel), Ok(()));
-        // Leaf 0 still tells the vendors apart.
+        // Leaf 0 still tells the vendors apart, for the guests that need theirs.
         intel.as_mut_slice()[0].ebx += 1;
-        let refused = check(&template(&host()), &intel).unwrap_err();
+        assert_eq!(check(&template(&host()), &intel), Ok(()));
+        let refused = check(&template_for(&host(), Cpu::BASELINE, Revision::V5), &intel).unwrap_err();
         assert_eq!((refused.leaf, refused.register), (0, "ebx"));
     }
 

@@ -182,6 +182,19 @@ pub enum Question {
 pub trait Inputs {
     /// Answers the guest's question at `at`.
     fn answer(&mut self, at: ExecutionPoint, question: Question) -> Result<u64, Halt>;
+    /// The value that all hosts use where this one has `_own`. The log has it as entropy, so a replay needs nothing else.
+    #[doc(hidden)]
+    fn agree(&mut self, at: ExecutionPoint, _own: u64) -> Result<u64, Halt> {
+        self.answer(at, Question::Entropy)
+    }
+
+    /// The last event was a preemption of a guest with other memory, so nothing of it was loaded. `Ok`: the machine
+    /// goes on from `at`.
+    #[doc(hidden)]
+    fn refuse_preemption(&mut self, at: ExecutionPoint) -> Result<(), Halt> {
+        Err(Halt::Failed { what: "replay the log", source: format!("memory differs at {at}").into() })
+    }
+
     /// How far the guest may run from `at`.
     fn run_until(&mut self, at: ExecutionPoint) -> Result<Until, Halt>;
     /// Called before each [`event`](Self::event).

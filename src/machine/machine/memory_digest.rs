@@ -5,9 +5,11 @@
 //! Those come from KVM's dirty log, which may have additional pages (for example after a page fault on the host),
 //! different ones on every host.
 
+use lockstep_abi::flags;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::digest::{Digest, PageCheck};
+use super::revision::Revision;
 use super::safepoint::PAGE;
 
 /// The current digest of a guest's memory.
@@ -15,12 +17,26 @@ pub struct MemoryDigest {
     pages: Vec<u128>,
     total: u128,
     changed: usize,
+    /// It leaves out the flags that a guest has saved and marked.
+    skips_flags: bool,
 }
 
 impl MemoryDigest {
     /// The digest of `pages` pages of zeros.
     pub fn new(pages: usize) -> Self {
-        MemoryDigest { pages: vec![0; pages], total: 0, changed: 0 }
+        MemoryDigest { pages: vec![0; pages], total: 0, changed: 0, skips_flags: false }
+    }
+
+    pub(super) fn of_revision(self, revision: Revision) -> Self {
+        MemoryDigest { skips_flags: revision >= Revision::V6, ..self }
+    }
+
+    /// The digest of all pages but these, which are distinct.
+    pub(super) fn without(&self, pages: &[u32]) -> u128 {
+        pages
+            .iter()
+            .filter_map(|&page| self.pages.get(page as usize))
+            .fold(self.total, |rest, it| rest.wrapping_sub(*it))
     }
 
     /// Updates the digest for the pages in `dirty` (one bit per page). `read` returns a page's contents, or `None` if
@@ -34,7 +50,7 @@ impl MemoryDigest {
                 let page = index * 64 + bits.trailing_zeros() as usize;
                 bits &= bits - 1;
                 let Some(known) = self.pages.get_mut(page) else { continue };
-                let hash = read(page).map_or(0, |bytes| contribution(page, bytes));
+                let hash = read(page).map_or(0, |bytes| contribution(page, bytes, self.skips_flags));
                 if hash != *known {
                     self.total = self.total.wrapping_sub(*known).wrapping_add(hash);
                     *known = hash;
@@ -51,7 +67,7 @@ impl MemoryDigest {
     /// Updates the digest for one page; `None` counts as zeros.
     pub fn put(&mut self, page: usize, bytes: Option<&[u8]>) {
         let Some(known) = self.pages.get_mut(page) else { return };
-        let hash = bytes.map_or(0, |bytes| contribution(page, bytes));
+        let hash = bytes.map_or(0, |bytes| contribution(page, bytes, self.skips_flags));
         self.total = self.total.wrapping_sub(*known).wrapping_add(hash);
         *known = hash;
     }
@@ -67,7 +83,16 @@ impl MemoryDigest {
     }
 }
 
-fn contribution(page: usize, bytes: &[u8]) -> u128 {
+fn contribution(page: usize, bytes: &[u8], skips_flags: bool) -> u128 {
+    let mark = bytes.last_chunk().filter(|_| skips_flags).and_then(|word| flags::places(u64::from_le_bytes(*word)));
+    if let Some([saved, r11]) = mark {
+        let mut copy = bytes.to_vec();
+        let word = &mut copy.as_chunks_mut().0[r11 / 8];
+        let value = u64::from_le_bytes(*word);
+        *word = (value & !flags::in_r11(value)).to_le_bytes();
+        copy[saved..saved + 2].fill(0);
+        return contribution(page, &copy, false);
+    }
     if bytes == [0; PAGE as usize] { 0 } else { xxh3_128_with_seed(bytes, page as u64) }
 }
 

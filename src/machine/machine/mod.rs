@@ -35,6 +35,7 @@ pub mod system_calls;
 pub mod threads;
 pub mod vcpu;
 pub mod vcpu_state;
+mod vector_state;
 
 pub use backend::Backend;
 pub use blank::Blank;

@@ -312,13 +312,20 @@ impl Pages {
         let empties = !may_keep || collector.retention.before_digest(Instant::now());
         self.inner.collect_by(&mut collector, empties)?;
         collector.stretch = collector.logging.then(Bitmap::default);
-        let Some(mut written) = collector.digest.as_mut().map(std::mem::take) else { return Ok(Vec::new()) };
+        drop(collector);
+        Ok(self.take_collected_for_digest())
+    }
+
+    /// The same without a look at the records, which were read since the guest last ran.
+    pub(super) fn take_collected_for_digest(&self) -> Vec<u64> {
+        let mut collector = self.collector();
+        let Some(mut written) = collector.digest.as_mut().map(std::mem::take) else { return Vec::new() };
         if collector.used.is_none() {
             let allocated = self.inner.allocated();
             written.add(&allocated.0);
             collector.used = collector.logging.then_some(allocated);
         }
-        Ok(written.0)
+        written.0
     }
 
     /// vCPU thread, after a digest that has read these pages and found that so many have changed: chooses whether KVM

@@ -17,6 +17,9 @@ const RECORD: usize = size_of::<u32>() + PAGE as usize;
 /// The most bytes of an encoded [`Processor`] and [`Arrival`]. The data of an exit are at most a page.
 const PROCESSOR_BYTES: usize = 2 * XSAVE_BYTES + PAGE as usize;
 
+/// Precedes the digest of the other pages. No encoded [`Arrival`] begins with it.
+const DIGEST_TAG: u8 = 0xff;
+
 /// The state of a preempted guest, or a part of it: one entry of the log. A state counts only when its last part is
 /// there, because a log may end after any entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,6 +72,8 @@ pub(super) struct Contents {
     records: Vec<u8>,
     /// In the last part.
     pub processor: Option<Processor>,
+    /// Likewise, for a pair that verifies its outputs: the digest of the pages that no part has.
+    pub other_pages: Option<u128>,
     /// Likewise, in safe mode.
     pub arrival: Option<Arrival>,
 }
@@ -91,7 +96,7 @@ impl Part {
     pub(super) fn pack<'a>(
         index: u32,
         pages: impl ExactSizeIterator<Item = (u32, &'a [u8])>,
-        last: Option<(&Processor, Option<&Arrival>)>,
+        last: Option<(&Processor, Option<u128>, Option<&Arrival>)>,
     ) -> Part {
         let count = pages.len();
         let mut plain = Vec::with_capacity(count * RECORD + PROCESSOR_BYTES);
@@ -99,8 +104,11 @@ impl Part {
             plain.extend_from_slice(&number.to_le_bytes());
             plain.extend_from_slice(bytes);
         }
-        if let Some((processor, arrival)) = last {
+        if let Some((processor, other_pages, arrival)) = last {
             bincode::encode_into_std_write(processor, &mut plain, config()).expect("a Vec takes everything");
+            if let Some(digest) = other_pages {
+                plain.extend([DIGEST_TAG].into_iter().chain(digest.to_le_bytes()));
+            }
             if let Some(arrival) = arrival {
                 bincode::encode_into_std_write(arrival, &mut plain, config()).expect("a Vec takes everything");
             }
@@ -119,13 +127,16 @@ impl Part {
         let mut rest = records.get(pages..length).ok_or(InvalidPart("too few pages"))?;
         let processor = self.is_last.then(|| bincode::decode_from_std_read(&mut rest, config()));
         let processor = processor.transpose().map_err(|_| InvalidPart("no processor"))?;
+        let tagged = rest.strip_prefix(&[DIGEST_TAG]).filter(|_| self.is_last).and_then(<[u8]>::split_first_chunk);
+        let other_pages = tagged.map(|(digest, _)| u128::from_le_bytes(*digest));
+        rest = tagged.map_or(rest, |(_, after)| after);
         let arrival = (self.is_last && !rest.is_empty()).then(|| bincode::decode_from_std_read(&mut rest, config()));
         let arrival = arrival.transpose().map_err(|_| InvalidPart("no exit"))?;
         if !rest.is_empty() {
             return Err(InvalidPart("too many bytes"));
         }
         records.truncate(pages);
-        Ok(Contents { records, processor, arrival })
+        Ok(Contents { records, processor, other_pages, arrival })
     }
 }
 

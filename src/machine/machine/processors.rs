@@ -62,6 +62,11 @@ pub fn host_kind() -> u32 {
     (if *IS_SOFTWARE { host::SOFTWARE } else { 0 }) | if is_efficient { host::EFFICIENCY_CORES } else { 0 }
 }
 
+/// Whether guests run without hardware virtualisation.
+pub(super) fn is_software() -> bool {
+    *IS_SOFTWARE
+}
+
 /// Whether the host has two kinds of cores.
 pub fn is_hybrid() -> bool {
     !PERFORMANCE_CORES.is_empty()

@@ -23,13 +23,18 @@ pub enum Revision {
     /// - The guest has at most 3 GiB of memory, and cannot give any back.
     /// - Digests have what KVM remembers of past exceptions and interrupts, and all of unusable segments.
     V4,
-    /// The current revision.
+    /// Differs from [`V6`](Self::V6) in this:
+    /// - The guest needs the vendor of the host that booted it, and all of that host's vector state, in its layout.
+    /// - Digests have the status flags, and the guest cannot log them.
+    /// - A preemption has no digest of the pages that it does not carry.
     V5,
+    /// The current revision, which is the same on every processor.
+    V6,
 }
 
 impl Revision {
     /// The revision of a guest that boots now.
-    pub const CURRENT: Revision = Revision::V5;
+    pub const CURRENT: Revision = Revision::V6;
 
     /// The revision on which this guest runs live.
     pub fn of(boot: &Boot) -> Revision {

@@ -44,6 +44,7 @@ use lockstep_abi::{port, pv, safepoint, virtio};
 
 pub mod debug;
 mod discard;
+mod flags;
 mod incident;
 mod preempt;
 mod state;
@@ -298,7 +299,9 @@ impl Machine {
                     }
                 }
                 Some(Event::Preemption(parts)) => {
-                    if self.skip_to_preemption(&parts)? == Next::Exit {
+                    if !self.has_other_pages_of(&parts)? {
+                        interface.refuse_preemption(self.at)?;
+                    } else if self.skip_to_preemption(&parts)? == Next::Exit {
                         return Ok(None);
                     }
                 }
@@ -493,6 +496,8 @@ impl Machine {
                             self.name_safepoint_page(page);
                         } else if let (pv::DISCARD, Ok(pages)) = (offset, data.try_into()) {
                             self.discard(u64::from_le_bytes(pages))?;
+                        } else if let (pv::LOG_FLAGS, Ok(address)) = (offset, data.try_into()) {
+                            self.log_flags(u64::from_le_bytes(address), interface)?;
                         } else if let (pv::INCIDENT, Ok(address)) = (offset, data.try_into()) {
                             self.incident_told(u64::from_le_bytes(address), interface);
                         } else if self.revision >= Revision::V4 {

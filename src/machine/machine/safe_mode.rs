@@ -23,12 +23,13 @@ struct Inner {
     streams: AtomicU64,
     is_forced: AtomicBool,
     is_on: AtomicBool,
+    checks_states: AtomicBool,
 }
 
 impl SafeMode {
     pub(crate) fn new(memory: Memory) -> Self {
-        let (streams, is_forced, is_on) = Default::default();
-        SafeMode(Arc::new(Inner { memory, streams, is_forced, is_on }))
+        let (streams, is_forced, is_on, checks_states) = Default::default();
+        SafeMode(Arc::new(Inner { memory, streams, is_forced, is_on, checks_states }))
     }
 
     /// Turns it on from the next execution point until the machine is reset. A host that replays the log inherits that.
@@ -54,13 +55,24 @@ impl SafeMode {
         self.0.is_forced.load(SeqCst)
     }
 
+    /// Sets whether each logged state has a digest of the pages that it does not carry, also outside of the safe mode.
+    #[doc(hidden)]
+    pub fn set_checks_states(&self, checks_states: bool) {
+        self.0.checks_states.store(checks_states, SeqCst);
+    }
+
+    pub(super) fn checks_states(&self) -> bool {
+        self.0.checks_states.load(SeqCst)
+    }
+
     pub(super) fn set_forced(&self, is_forced: bool) {
         self.0.is_forced.store(is_forced, SeqCst);
     }
 
     /// vCPU thread, before the guest runs: whether it does so in safe mode, if that `is_possible`.
-    pub(super) fn decide(&self, streams: Streams, is_possible: bool) -> bool {
-        let is_on = is_possible && (self.is_forced() || streams.has_unchecked_code(&self.0.memory));
+    /// `traps`: this host traps what the guest's kernel has found.
+    pub(super) fn decide(&self, streams: Streams, is_possible: bool, traps: bool) -> bool {
+        let is_on = is_possible && (self.is_forced() || !traps && streams.has_unchecked_code(&self.0.memory));
         self.0.streams.store(streams.address(), SeqCst);
         self.0.is_on.store(is_on, SeqCst);
         is_on

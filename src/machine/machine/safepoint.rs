@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::execution_point::ExecutionPoint;
 use super::memory::Memory;
 use lockstep_abi::safepoint::{
-    ALARM_NS, COUNT, HIDDEN_EVENTS, HIDDEN_SUBJECTS, LIMIT, SHOWN, SUBJECTS, TIME_IS_OLD, TIME_READ,
+    ALARM_NS, COUNT, HAS_TLB, HIDDEN_EVENTS, HIDDEN_SUBJECTS, LIMIT, SHOWN, SUBJECTS, TIME_IS_OLD, TIME_READ,
 };
 use vm_memory::{Address, GuestAddress, GuestMemoryBackend};
 
@@ -61,11 +61,17 @@ struct Inner {
     time_is_old: AtomicBool,
     /// No replay may run the safepoints that the guest passes now.
     is_skipped: AtomicBool,
+    /// What the page has at [`HAS_TLB`].
+    host_word: Option<u64>,
 }
 
 impl Safepoints {
     /// A handle for a guest in `memory` that has not set its page yet.
     pub fn new(memory: Memory) -> Self {
+        Self::with_host_word(memory, None)
+    }
+
+    pub(super) fn with_host_word(memory: Memory, host_word: Option<u64>) -> Self {
         Safepoints {
             inner: Arc::new(Inner {
                 memory,
@@ -75,6 +81,7 @@ impl Safepoints {
                 shown: Mutex::new(Shown { level: 0, events: u64::MAX, subjects: Subjects::ALL }),
                 time_is_old: AtomicBool::new(false),
                 is_skipped: AtomicBool::new(false),
+                host_word,
             }),
         }
     }
@@ -99,7 +106,10 @@ impl Safepoints {
             {
                 is_old.store(0, Ordering::SeqCst);
             }
+            let host_word = || self.word(HAS_TLB).zip(self.inner.host_word);
+            host_word().inspect(|(word, _)| word.store(0, Ordering::SeqCst));
             self.inner.page.store(address, Ordering::SeqCst);
+            host_word().inspect(|(word, value)| word.store(*value, Ordering::SeqCst));
             self.store_shown(&shown, shown.level != 0);
             if let Some(count) = self.word(COUNT) {
                 count.fetch_max(passed, Ordering::SeqCst);

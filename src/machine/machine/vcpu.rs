@@ -15,6 +15,7 @@ use super::revision::Revision;
 use super::root_image::RootImage;
 use super::snapshot::CpuidLeaf;
 use super::vcpu_state::{self, VcpuState};
+use super::vector_state::HostLayout;
 
 mod kvm;
 pub(super) mod processor;
@@ -156,6 +157,7 @@ pub struct Vcpu {
     has_stale_translations: bool,
     traps: Option<traps::Traps>,
     description: Description,
+    layout: HostLayout,
 }
 
 impl Vcpu {
@@ -171,15 +173,17 @@ impl Vcpu {
         cpu: &[CpuidLeaf],
         track: bool,
     ) -> Result<Self, KvmError> {
-        cpuid::check(cpu, &host_cpuid()?)?;
+        let host = host_cpuid()?;
+        cpuid::check(cpu, &host)?;
+        let layout = HostLayout::new(cpu, &host);
         let (vm, processor): (Vm, Box<dyn Processor>) = match Backend::current() {
             Backend::Kvm => {
                 let vm = Vm::in_kvm(kvm::create_vm(root.is_some())?, ram, root)?;
-                let processor = kvm::KvmVcpu::new(vm.fd(), cpu)?;
+                let processor = kvm::KvmVcpu::new(vm.fd(), &layout.leaves)?;
                 (vm, Box::new(processor))
             }
             Backend::Process => {
-                let processor = ProcessVcpu::new(&ram, root.clone(), cpu)?;
+                let processor = ProcessVcpu::new(&ram, root.clone(), cpu)?.with_host_layout(&layout.leaves);
                 (Vm::in_processes(processor.spaces(), ram, root), Box::new(processor))
             }
         };
@@ -193,9 +197,10 @@ impl Vcpu {
             has_stale_translations: false,
             traps: None,
             description: Description::of(cpu),
+            layout,
         };
         if vcpu.description.has_xsave() {
-            vcpu.processor.set_xcr0(vcpu.description.components.into())?;
+            vcpu.processor.set_xcr0((vcpu.description.components & !vcpu.layout.missing).into())?;
         }
         Ok(vcpu)
     }
@@ -203,6 +208,13 @@ impl Vcpu {
     /// What its CPUID says.
     pub fn description(&self) -> &Description {
         &self.description
+    }
+
+    /// The word at [`HAS_TLB`](lockstep_abi::safepoint::HAS_TLB), for a guest that can meet a host which it must know.
+    pub(super) fn host_word(&self) -> Option<u64> {
+        let word = u32::from(!processors::is_software()) | self.layout.missing << 8 | self.layout.shift << 16;
+        let Description { revision, host, .. } = self.description;
+        (revision >= Revision::V6 && host & lockstep_abi::cpu::host::SOFTWARE != 0).then_some(word.into())
     }
 
     /// The virtual machine.
@@ -300,7 +312,7 @@ impl Vcpu {
                 events.interrupt.shadow = vcpu_state::shadow(&events);
                 (self.sregs()?, events)
             }
-            Revision::V5 => {
+            Revision::V5 | Revision::V6 => {
                 let events = vcpu_state::defined_events(self.events()?);
                 (vcpu_state::defined_sregs(self.sregs()?), events)
             }
@@ -364,8 +376,9 @@ impl Vcpu {
     /// The XSAVE area, with [`XCR0`].
     fn xsave(&self) -> Result<kvm_xsave, KvmError> {
         let mut xsave = self.processor.xsave()?;
+        self.layout.export(&mut xsave);
         if self.description.has_xsave() {
-            let value = self.processor.xcr0()?;
+            let value = self.processor.xcr0()? | u64::from(self.layout.missing);
             xsave.region[XCR0.start / 4..XCR0.end / 4].copy_from_slice(&[value as u32, (value >> 32) as u32]);
         }
         Ok(xsave)
@@ -386,7 +399,10 @@ impl Vcpu {
 
     /// Sets `state` and discards the last exit. Complete its access first if its effects are needed.
     pub fn set_state(&mut self, state: &VcpuState) -> Result<(), KvmError> {
-        let xsave = state.kvm_xsave().ok_or(KvmError::State("the FPU's state has another size"))?;
+        let mut xsave = state.kvm_xsave().ok_or(KvmError::State("the FPU's state has another size"))?;
+        if !self.layout.import(&mut xsave) {
+            return Err(KvmError::State("a program uses vector registers beyond --cpu, which this host lacks"));
+        }
         if !guest_msrs().eq(state.msrs.iter().map(|(index, _)| *index)) {
             return Err(KvmError::State("it has other model-specific registers than guests have"));
         }
@@ -396,7 +412,8 @@ impl Vcpu {
         self.processor.set_sregs(&state.sregs())?;
         self.processor.set_regs(&state.regs())?;
         if self.description.has_xsave() {
-            self.processor.set_xcr0(u64::from_le_bytes(state.xsave[XCR0].try_into().expect("eight bytes")))?;
+            let xcr0 = u64::from_le_bytes(state.xsave[XCR0].try_into().expect("eight bytes"));
+            self.processor.set_xcr0(xcr0 & !u64::from(self.layout.missing))?;
         }
         self.processor.set_xsave(&xsave)?;
         self.processor.set_msrs(&state.msrs)?;

@@ -1,6 +1,6 @@
 //! Stops the backup: at its operator's request, after the guest's end, or because it has diverged.
 
-use super::{Action, Backup, Goodbye, Message, State, StopReason, message};
+use super::{Action, Backup, Election, Goodbye, Message, State, StopReason, message};
 use crate::link;
 
 impl Backup {
@@ -46,12 +46,25 @@ impl Backup {
         }
     }
 
-    pub(super) fn on_diverged(&mut self, entry: u64, text: &str, out: &mut Vec<Action>) {
+    pub(super) fn on_diverged(&mut self, now: u64, entry: u64, text: &str, out: &mut Vec<Action>) {
         let text: Box<str> = message::clip(text).into();
         if self.common.link.phase() == link::Phase::Greeted {
             out.push(self.send(Message::Diverged { entry, text: text.clone() }));
         }
-        self.stop(StopReason::Diverged { entry, text }, out);
+        let reason = StopReason::Diverged { entry, text };
+        let may_take_over = matches!(self.state, State::Following | State::Asking(_))
+            || self.state == State::GoingLive && !self.handover;
+        if !(self.common.is_verified() && may_take_over) {
+            return self.stop(reason, out);
+        }
+        self.divergence = Some(reason);
+        if self.state == State::Following {
+            self.common.link.close();
+            out.push(Action::Disconnect);
+            // A living primary should win, because it loses nothing and keeps its log.
+            let at = now.saturating_add(self.common.settings.timeout_ns);
+            self.state = State::Asking(Election::later(self.common.generation, at));
+        }
     }
 
     pub(super) fn stop(&mut self, reason: StopReason, out: &mut Vec<Action>) {

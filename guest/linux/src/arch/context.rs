@@ -1,6 +1,7 @@
 //! The kernel stack of a thread.
 
 use alloc::boxed::Box;
+use core::mem::offset_of;
 
 use lockstep_abi::safepoint::{PROGRAMS, THREADS};
 use lockstep_abi::thread::{NUMBER, PROGRAM, STARTS_PROGRAM};
@@ -10,6 +11,11 @@ use crate::arch::entry::Registers;
 
 /// Bytes of a kernel stack.
 const STACK: usize = 32 << 10;
+/// The index of the word with the thread's numbers. The last word has the mark of its flags.
+const NUMBERS: usize = STACK / 16 - 2;
+/// The offset of the registers in the last page.
+const SAVED: usize = 16 * NUMBERS % 4096 - size_of::<Registers>();
+const MARK: u64 = lockstep_abi::flags::mark(SAVED + offset_of!(Registers, flags), SAVED + offset_of!(Registers, r11));
 
 /// The stack on which a thread's system calls run. Above it are the numbers of the thread, its process and its
 /// program, for a host that looks at the [registers](lockstep_abi::thread) below.
@@ -19,19 +25,20 @@ impl KernelStack {
     /// An empty stack.
     pub fn new(thread: u32, process: u32) -> Self {
         let mut words = alloc::vec![0; STACK / 16].into_boxed_slice();
-        words[STACK / 16 - 1] = u128::from(process) << 32 | u128::from(thread);
+        words[NUMBERS] = u128::from(process) << 32 | u128::from(thread);
+        words[NUMBERS + 1] = u128::from(MARK) << 64;
         KernelStack(words)
     }
 
     /// The first address above it.
     pub fn top(&self) -> u64 {
-        &raw const self.0[STACK / 16 - 1] as u64
+        &raw const self.0[NUMBERS] as u64
     }
 
     /// The registers with which its thread has entered the kernel.
     pub fn registers(&self) -> Registers {
         // SAFETY: they lie within the stack, and any bytes are valid for them.
-        unsafe { (self.top() as *const Registers).sub(1).read() }
+        unsafe { (*(self.top() as *mut Registers).sub(1)).copy_with_logged_flags() }
     }
 
     /// Whether its thread has never used its lowest bytes. No guard page protects what lies below them.
@@ -42,7 +49,7 @@ impl KernelStack {
     /// Sets the number of its thread's program, and the physical address of that program's top page table.
     pub fn set_program(&self, number: u32, page_map: u64) {
         let place = self.top() as usize + PROGRAM - NUMBER;
-        // SAFETY: the upper half of the last word, to which there is no reference.
+        // SAFETY: the upper half of the word with the numbers, to which there is no reference.
         unsafe { (place as *mut [u32; 2]).write_volatile([number, (page_map >> 12) as u32]) };
     }
 
@@ -55,5 +62,15 @@ impl KernelStack {
         }
         show_event(PROGRAMS, address, event, None);
         safepoint();
+    }
+}
+
+impl Drop for KernelStack {
+    /// The next user of the page may overwrite the mark, and leave the flags.
+    fn drop(&mut self) {
+        for word in &mut self.0[NUMBERS - size_of::<Registers>() / 16..] {
+            // SAFETY: it is a valid reference.
+            unsafe { core::ptr::write_volatile(word, 0) };
+        }
     }
 }

@@ -66,6 +66,19 @@ impl Cpu {
         self.host & host::SOFTWARE == 0
     }
 
+    /// Whether the guest may move to any processor and back end.
+    pub fn is_portable(&self) -> bool {
+        self.host & host::ANY != 0
+    }
+
+    /// The components that a program's own `xsave` stores, and the bytes for them. Hosts may lack the others.
+    pub fn program_state(&self) -> (u32, u32) {
+        match self.is_portable() {
+            true => (self.xcr0() as u32, if self.has_avx() { 832 } else { 576 }),
+            false => (self.components, self.state_bytes),
+        }
+    }
+
     fn has_avx(&self) -> bool {
         self.leaf1 & V3 == V3
     }
@@ -116,9 +129,8 @@ impl Cpu {
             (4, 2) => cache(3, 2, 8, 512),
             (4, 3) => cache(3, 3, 16, 8192),
             (7, 0) => [0, self.leaf7, 0, 0],
-            // `xsave` writes all components that a program asks for and can reach. There is no XSAVEC, which would
-            // leave out some of them, depending on the host.
-            (0xd, 0) => [self.xcr0() as u32, self.state_bytes, self.state_bytes, 0],
+            // There is no XSAVEC, which would leave out some components, depending on the host.
+            (0xd, 0) => [self.xcr0() as u32, self.program_state().1, self.program_state().1, 0],
             (0xd, 2) => [256, 576, 0, 0],
             (0x8000_0006, _) => [0, 0, 256 << 16 | 6 << 12 | 64, 0],
             (0x8000_0008, _) => [48 << 8 | 39, 0, 0, 0],

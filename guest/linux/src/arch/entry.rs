@@ -2,8 +2,9 @@
 
 use core::mem::offset_of;
 
-use lockstep_abi::pv::NO_PREEMPTION;
-use lockstep_abi::thread;
+use lockstep_abi::pv::{LOG_FLAGS, NO_PREEMPTION};
+use lockstep_abi::{flags, thread};
+use lockstep_rewriter::scratch;
 use lockstep_runtime::{gate, pv};
 
 use crate::arch::cpu;
@@ -51,6 +52,9 @@ const _: () = assert!(
     "a host reads them at these offsets"
 );
 
+/// The end of the page with the words that stubs use.
+pub const SCRATCH_MARK: u64 = flags::mark(scratch::FLAGS as usize, scratch::REGISTER as usize);
+
 /// Selectors and flags of a program.
 const CS: u64 = lockstep_abi::inquiry::SELECTORS.0;
 const SS: u64 = lockstep_abi::inquiry::SELECTORS.1;
@@ -84,6 +88,14 @@ impl Registers {
             14 => &mut self.r14,
             _ => &mut self.r15,
         }
+    }
+
+    /// A copy that is the same on every processor. Any other would bring [undefined flags](flags) into the digests.
+    pub fn copy_with_logged_flags(&mut self) -> Self {
+        if cpu::get().is_portable() {
+            pv::write(LOG_FLAGS, &raw mut *self as u64);
+        }
+        *self
     }
 
     /// The arguments of a system call.
@@ -124,6 +136,8 @@ unsafe extern "C" {
     pub fn system_call_entry();
     /// Where a safepoint jumps to when the thread's time slice is over.
     pub fn preempt_entry();
+    /// Where a stub jumps to for an instruction that the kernel computes.
+    pub fn emulation_entry();
     /// Where a rewritten `cpuid` jumps to.
     pub fn cpuid_entry();
     /// Returns to the program whose [`Registers`] the stack pointer points to.
@@ -231,4 +245,10 @@ pub fn enter_page_map(root: u64) {
 pub fn enter_unchanged_page_map(root: u64) {
     // SAFETY: as above.
     unsafe { gate::load_unchanged_page_map(root) }
+}
+
+/// Flushes the TLB of the current address space, which has this root, on a host with hardware virtualisation.
+pub fn flush_real_tlb(root: u64) {
+    // SAFETY: as above.
+    unsafe { gate::load_page_map_for_tlb(root) }
 }

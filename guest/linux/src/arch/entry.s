@@ -63,7 +63,12 @@ program_rsp:    .skip 8
 .globl kernel_stack, fault_address, safepoint_words
 kernel_stack:   .skip 8                 // top of the running thread's kernel stack
 fault_address:  .skip 8
-safepoint_words: .skip 32               // the rewriter's `scratch`; the last word is the program's next address
+
+.data
+.balign 4096
+safepoint_words:                        // the rewriter's `scratch`; the fourth word is the program's next address
+    .skip 4096 - 8
+    .quad {scratch_mark}
 
 // ---------------------------------------------------------------------------------------------
 // Ring 3. Each entry builds `Registers` on the thread's kernel stack.
@@ -93,6 +98,7 @@ safepoint_words: .skip 32               // the rewriter's `scratch`; the last wo
     push 0x202
     popfq
 9:  cld
+    xor r11d, r11d                      // it may have undefined flags
     mov rdi, rsp
 .endm
 
@@ -149,9 +155,9 @@ system_call_entry:
     jnz return_to_program
     restore_registers
     mov rcx, [rsp + 8]
-    push r11
+    add rsp, 24
     popfq
-    mov rsp, [rsp + 32]
+    mov rsp, [rsp]
     jmp rcx
 
 // Returns to the program with all registers from the `Registers` at the stack pointer.
@@ -161,9 +167,9 @@ return_to_program:
     add rsp, 8
     iretq
 
-// Safepoints jump here after a tick. All registers have the program's values.
-.globl preempt_entry
-preempt_entry:
+.macro entry_from_stub name, handler    // all registers have the program's values
+.globl \name
+\name:
     mov [program_rsp], rsp
     mov rsp, [kernel_stack]
     push 0x2b
@@ -173,8 +179,11 @@ preempt_entry:
     push qword ptr [safepoint_words + 24]
     push -1
     save_registers
-    call {preempt}
+    call \handler
     jmp return_to_program
+.endm
+entry_from_stub preempt_entry, {preempt}
+entry_from_stub emulation_entry, {emulation}
 
 // A rewritten `cpuid`: the program continues at rbx. rdx is free.
 .globl cpuid_entry

@@ -6,7 +6,9 @@ use core::arch::asm;
 use core::cell::{RefCell, RefMut};
 use core::ops::Range;
 
-use lockstep_abi::cpu::state;
+use lockstep_abi::cpu::state::{self, AVX512_BYTES};
+use lockstep_abi::safepoint::{AVX512_SHIFT, MISSING_COMPONENTS};
+use lockstep_runtime::safepoint::page_address;
 
 use crate::arch::cpu;
 
@@ -78,11 +80,30 @@ impl FloatState {
             }
         }
         normalize(bytes);
+        if let shift @ 1.. = avx512_shift(bytes) {
+            bytes.copy_within(AVX512_BYTES.start - shift..AVX512_BYTES.end - shift, AVX512_BYTES.start);
+            bytes[AVX.end..AVX512_BYTES.start].fill(0);
+            normalize(bytes);
+        }
     }
 
     /// Loads this state into the processor.
     pub fn load(&self) {
-        let (cpu, bytes) = (cpu::get(), self.bytes());
+        let (cpu, bytes) = (cpu::get(), &mut *self.bytes());
+        if let Some(in_use) = bytes.get_mut(HEADER.start) {
+            // The processor would refuse them. A program that has used them gets SIGILL when it does so again.
+            // SAFETY: reads a byte of the safepoint page, which it leaves in no register.
+            unsafe {
+                asm!(
+                    "or {0}, [{1}]", "xor {0}, [{1}]",
+                    inout(reg_byte) *in_use, in(reg) page_address() + MISSING_COMPONENTS, options(nostack),
+                );
+            }
+        }
+        let shift = avx512_shift(bytes);
+        if shift > 0 {
+            bytes[AVX.end..].rotate_left(shift);
+        }
         // SAFETY: `normalize` has made the state valid. The compiler is told that it loses the XMM registers.
         unsafe {
             match cpu.has_xsave() {
@@ -91,6 +112,9 @@ impl FloatState {
                 }
                 false => asm!("fxrstor64 [{}]", in(reg) bytes.as_ptr(), clobber_abi("C"), options(nostack)),
             }
+        }
+        if shift > 0 {
+            bytes[AVX.end..].rotate_right(shift);
         }
     }
 
@@ -117,6 +141,15 @@ impl FloatState {
         }
         normalize(bytes);
     }
+}
+
+/// How far this host's layout differs for a state that uses AVX-512. Any other state leaves no trace of the host.
+fn avx512_shift(bytes: &[u8]) -> usize {
+    if bytes.get(HEADER.start).is_none_or(|&in_use| u32::from(in_use) & state::AVX512 == 0) {
+        return 0;
+    }
+    // SAFETY: an aligned field of the safepoint page.
+    unsafe { ((page_address() + AVX512_SHIFT) as *const u16).read_volatile().into() }
 }
 
 /// The components after the header, and their places in a state of this size.

@@ -13,6 +13,7 @@ use lockstep_rewriter::unrewritten;
 use lockstep_runtime::single::Single;
 use lockstep_runtime::{pv, report};
 
+use crate::arch::cpu;
 use crate::clock;
 use crate::memory::fault::Stale;
 use crate::memory::frames::{self, PAGE};
@@ -121,8 +122,12 @@ pub fn check(rip: u64, address: u64) {
             memory.borrow_mut().unchecked = Some(Rc::new(Unchecked));
             line::count_unchecked(1);
             let text = blame(Evidence::Found, &format!("has `{instruction}` in {what}"));
-            // This is an exit, so the safe mode begins before the code runs.
-            report!("linux: {text}. That cannot be replayed here, so a log has the guest's state until it ends");
+            // Both are exits, so the safe mode begins before the code runs.
+            if cpu::get().is_hardware() {
+                pv::write(lockstep_abi::pv::STREAMS_FLUSH, 0);
+            } else {
+                report!("linux: {text}. That cannot be replayed here, so a log has the guest's state until it ends");
+            }
         }
         None => drop(blame(Evidence::Unseen, &format!("runs {what}"))),
     }

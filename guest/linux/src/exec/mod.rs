@@ -9,3 +9,4 @@ pub mod load;
 pub mod stubs;
 pub mod text;
 pub mod vdso;
+pub mod x87;

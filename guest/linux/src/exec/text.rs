@@ -179,7 +179,14 @@ fn kernel() -> Kernel<'static> {
         scratch: address(entry::safepoint_words_address()),
     };
     let cpuid = address(entry::cpuid_entry as *const () as u64);
-    Kernel { targets, cpuid, components: cpu::get().components as u8, counter: &super::counter::ROUTINE }
+    let emulation = address(entry::emulation_entry as *const () as u64);
+    Kernel {
+        targets,
+        cpuid,
+        emulation,
+        components: cpu::get().program_state().0 as u8,
+        counter: &super::counter::ROUTINE,
+    }
 }
 
-const _: () = assert!(scratch::RESUME == 24 && scratch::SIZE == 32, "entry.s says so");
+const _: () = assert!(scratch::RESUME == 24, "entry.s says so");

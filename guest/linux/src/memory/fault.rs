@@ -62,6 +62,8 @@ impl Stale {
         };
         if self >= least {
             page_map::flush();
+        } else {
+            page_map::flush_real_tlb();
         }
     }
 }
@@ -99,10 +101,10 @@ impl Area {
         matches!(self.backing, Backing::Zero) && !self.shared
     }
 
-    /// Whether its pages are executable only after [`Memory::allow_execution`]. Other hosts than PVM trap what would
-    /// not replay.
+    /// Whether its pages are executable only after [`Memory::allow_execution`]. Hardware virtualisation traps what
+    /// would not replay, but the next host may lack it.
     pub fn is_checked_at_fetch(&self) -> bool {
-        self.code == Code::Program && !cpu::get().is_hardware()
+        self.code == Code::Program && (cpu::get().is_portable() || !cpu::get().is_hardware())
     }
 }
 

@@ -138,6 +138,11 @@ pub fn flush() {
     entry::enter_page_map(CURRENT.load(Relaxed));
 }
 
+/// The same if this host has hardware virtualisation, although the one that booted the guest had not.
+pub fn flush_real_tlb() {
+    entry::flush_real_tlb(CURRENT.load(Relaxed));
+}
+
 /// Makes the direct map, with pages of 2 MiB. Its tables follow the boot heap, where the boot's map reaches them.
 /// Returns the physical address after them.
 pub(super) fn init() -> u64 {

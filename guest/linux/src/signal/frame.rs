@@ -57,7 +57,7 @@ const PROGRAM_FLAGS: u64 = 0x4_0cd5;
 
 /// Builds a frame on the program's stack, and makes the program continue in the handler of `sent`.
 pub fn push(thread: &Thread, action: &Action, sent: Sent, registers: &mut Registers) -> Answer<()> {
-    let r = *registers;
+    let r = registers.copy_with_logged_flags();
     let stack = thread.signal_stack.get();
     let switched = stack.top(r.rsp).filter(|_| action.flags & u64::from(SA_ONSTACK) != 0);
     // Below the red zone.

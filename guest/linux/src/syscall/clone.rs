@@ -136,11 +136,11 @@ fn check(this: &Thread, request: &Request) -> Answer<()> {
     if this.is_ending() { Err(EINVAL) } else { Ok(()) }
 }
 
-fn make(r: &Registers, request: Request) -> Answer {
+fn make(r: &mut Registers, request: Request) -> Answer {
     let (this, has) = (thread::current(), |flags: u32| request.has(flags));
     check(&this, &request)?;
     let id = ids::new(request.wanted_id)?;
-    let mut registers = Registers { rax: 0, number: u64::MAX, ..*r };
+    let mut registers = Registers { rax: 0, number: u64::MAX, ..r.copy_with_logged_flags() };
     if request.stack != 0 {
         registers.rsp = request.stack;
     }

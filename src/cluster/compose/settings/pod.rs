@@ -67,6 +67,7 @@ pub(super) fn contained(program: Program) -> Program {
         sees_clients: false,
         name_servers: Vec::new(),
         is_internal: false,
+        verifies_outputs: false,
         address: None,
         open_ports: Vec::new(),
         ..program
@@ -128,6 +129,7 @@ fn share_gateway(pod: &mut Program, members: &[&Settings]) {
     let resolver = members.iter().find(|member| !member.service.dns.is_empty());
     pod.address = members.iter().find_map(|member| member.service.address.clone());
     pod.open_ports = members.iter().flat_map(|member| member.launch.program.open_ports.clone()).collect();
+    pod.verifies_outputs = members.iter().any(|member| member.launch.program.verifies_outputs);
     pod.is_internal = open.is_none() && connected().next().is_some();
     pod.name_servers = resolver.map(|member| member.service.dns.clone()).unwrap_or_default();
     for Settings { service: Service { name, dns, .. }, launch, .. } in connected() {

@@ -1,5 +1,6 @@
 //! How a host that takes over gets what it lacks from the machine log: entries, or the whole machine.
 
+use lockstep_machine::log::codec::CUT;
 use lockstep_machine::log::file::LogReader;
 use lockstep_machine::machine::Tracking;
 use lockstep_machine::os::clock::boot_clock_ns;
@@ -11,7 +12,7 @@ use tempfile::NamedTempFile;
 
 use super::Driver;
 use crate::host::PairError;
-use crate::host::machine_log::{MachineLogError, News};
+use crate::host::machine_log::{HostLog, MachineLogError, News};
 use crate::migration::snapshot;
 
 impl Driver<'_> {
@@ -35,6 +36,7 @@ impl Driver<'_> {
     /// Makes the machine from a snapshot of its log.
     fn load_snapshot(&mut self, file: &NamedTempFile) -> Result<(), PairError> {
         let mut reader = LogReader::open(file.path()).map_err(MachineLogError::File)?;
+        self.host.adopt(reader.boot())?;
         self.host.backends.configure(reader.boot())?;
         let (machine, state) = snapshot::restore(&mut reader, Tracking::On)?;
         match state {
@@ -45,6 +47,12 @@ impl Driver<'_> {
 
     /// The storage nodes had these entries, and this host did not.
     fn on_recovered(&mut self, batch: machine_log::Batch) -> Result<(), PairError> {
+        // What follows a cut has no snapshot here, so none of its outputs has left.
+        if self.role.skipped_to.is_some() || batch.bytes == CUT {
+            self.role.skipped_to = Some(batch.end());
+            self.host.machine_log.iter_mut().for_each(HostLog::await_snapshot);
+            return Ok(());
+        }
         let (skip, next) = (std::mem::take(&mut self.role.skip_bytes), self.role.stream.decoder().entries());
         let (end, log) = (batch.end(), batch.bytes.slice(skip.min(batch.bytes.len())..));
         let (first, count) = (batch.first.max(next), end.saturating_sub(batch.first.max(next)) as u32);
@@ -55,7 +63,7 @@ impl Driver<'_> {
 
     /// This host has the whole log, and writes it from now on.
     fn on_log_ready(&mut self, log: MachineLog) -> Result<(), PairError> {
-        let entries = self.role.stream.decoder().entries();
+        let entries = self.role.skipped_to.unwrap_or(self.role.stream.decoder().entries());
         let Some(machine_log) = &mut self.host.machine_log else { return Ok(()) };
         let next = machine_log.write(log);
         if next != entries {

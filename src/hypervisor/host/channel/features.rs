@@ -1,7 +1,8 @@
 //! The exchange of [features](lockstep_transport::features) between replicas.
 //!
 //! If a backup's hello asks for it, the primary announces its features, and the backup answers with its own. Only then
-//! does the primary handle the hello. An announcement is a frame of the kind `Hello` with the count 1.
+//! does the primary handle the hello. An announcement is a frame of the kind `Hello` with the count 1. Its first line
+//! has the features, and its second the [terms](crate::host::terms) as JSON.
 
 use lockstep_machine::log::frame::{self, FrameKind};
 use lockstep_replication::message::{Envelope, Hello, Message};
@@ -18,9 +19,10 @@ impl Connection {
     }
 
     fn announce(&mut self) -> Result<(), ChannelError> {
-        let names = Features::from(Feature::OF_REPLICAS).to_string();
-        self.outbox.extend(frame::header(FrameKind::Hello, 0, ANNOUNCEMENT, [names.as_bytes(), &[]])?);
-        self.outbox.extend(names.as_bytes());
+        let terms = serde_json::to_string(&self.terms).expect("strings and flags can be written");
+        let text = format!("{}\n{terms}", Features::from(Feature::OF_REPLICAS));
+        self.outbox.extend(frame::header(FrameKind::Hello, 0, ANNOUNCEMENT, [text.as_bytes(), &[]])?);
+        self.outbox.extend(text.as_bytes());
         now(|context| self.flush(context))
     }
 
@@ -29,7 +31,10 @@ impl Connection {
         let mut at = self.used;
         while let Some((frame, length)) = frame::parse(&self.inbox[at..self.filled])? {
             if (frame.kind, frame.count) == (FrameKind::Hello, ANNOUNCEMENT) {
-                self.features = Some(Features::parse(&String::from_utf8_lossy(frame.payload)));
+                let text = String::from_utf8_lossy(frame.payload);
+                let mut lines = text.lines();
+                self.features = Some(Features::parse(lines.next().unwrap_or_default()));
+                self.peer_terms = lines.next().and_then(|line| serde_json::from_str(line).ok());
                 self.inbox.copy_within(at + length..self.filled, at);
                 self.filled -= length;
                 return Ok(true);

@@ -4,6 +4,7 @@
 //! first recovers the log, with the entries that it lacks. If it has no machine at all, because all hosts were lost, it
 //! also gets the newest snapshot.
 
+mod cut;
 pub(super) mod earlier;
 mod error;
 mod growth;
@@ -115,6 +116,7 @@ pub struct HostLog {
     recovery: watch::Sender<Recovery>,
     /// When the last recovery began, until somebody has asked how long it took.
     recovering_since: Option<Instant>,
+    cut: cut::Cut,
 }
 
 /// How far the recovery of a machine is.
@@ -157,12 +159,18 @@ impl HostLog {
             sent_at: Instant::now(),
             recovery: watch::Sender::default(),
             recovering_since: None,
+            cut: cut::Cut::default(),
         }
     }
 
     /// What outputs wait for.
     pub fn release_on(&self) -> ReleaseOn {
         self.release_on
+    }
+
+    /// Whether outputs wait until their entries are [durable](Self::durable).
+    pub(super) fn holds_outputs(&self) -> bool {
+        self.release_on != ReleaseOn::Backup || self.is_cut()
     }
 
     fn start<F>(&mut self, work: impl FnOnce(Arc<Catalogue>, String, mpsc::Sender<News>) -> F)
@@ -206,7 +214,7 @@ impl HostLog {
     /// this number; `None`: it has nothing. [`News::Ready`] follows at the end.
     pub fn recover(&mut self, generation: u64, entries: Option<u64>) {
         (self.recovery, self.recovering_since) = (watch::Sender::default(), Some(Instant::now()));
-        let recovery = self.recovery.clone();
+        let (recovery, cut) = (self.recovery.clone(), self.cut.clone());
         self.start(move |catalogue, vm, steps| async move {
             let (catalogue, vm) = (&catalogue, &vm);
             let access = persist(move || async move {
@@ -231,6 +239,9 @@ impl HostLog {
                 None => {
                     let (file, record) = persist(|| newest_snapshot(&access, end, &recovery)).await?;
                     let entry = record.entry;
+                    if persist(|| cut::may_precede(&log, entry)).await? {
+                        cut.send_replace(Some(cut::Wait::Snapshot));
+                    }
                     let _ = steps.send(News::Snapshot(file, record)).await;
                     entry
                 }
@@ -288,20 +299,8 @@ impl HostLog {
     pub async fn end(&self) {
         // Another machine may have taken the name, with a log of its own.
         let Some(own) = self.log.as_ref().map(|log| log.configuration().generation) else { return };
-        let vm = self.vm.clone();
-        let note = async {
-            let known = self.catalogue.get().await?;
-            let change = known.change(move |new| {
-                let log = new.catalogue.logs.get_mut(&vm);
-                if let Some(log) = log.filter(|log| log.configuration.generation == own) {
-                    log.has_ended = true;
-                }
-                Ok(())
-            });
-            Ok::<_, MachineLogError>(change.await?)
-        };
-        match timeout(END_PATIENCE, note).await {
-            Ok(Ok(())) => {}
+        match timeout(END_PATIENCE, self.catalogue.note_end(&self.vm, own)).await {
+            Ok(Ok(_)) => {}
             Ok(Err(error)) => {
                 tracing::warn!(error = &error as &dyn std::error::Error, "cannot note the machine's end at its log");
             }
@@ -384,7 +383,7 @@ impl HostLog {
 
     /// Entries below this number are durable.
     pub fn durable(&self) -> u64 {
-        self.progress().durable.unwrap_or(0)
+        self.progress().durable.filter(|_| !self.is_cut()).unwrap_or(0)
     }
 
     /// What the writer has reached. It changes only with [`News`], so that the protocol and the output gates agree.
@@ -429,6 +428,18 @@ struct Catalogue {
 }
 
 impl Catalogue {
+    /// Ends the VM's log if it belongs to generation `own`. Returns the generation to which it belongs.
+    async fn note_end(&self, vm: &str, own: u64) -> Result<Option<u64>, MachineLogError> {
+        let (known, vm) = (self.get().await?, vm.to_owned());
+        let change = known.change(move |new| {
+            Ok(new.catalogue.logs.get_mut(&vm).map(|log| {
+                log.has_ended |= log.configuration.generation == own;
+                log.configuration.generation
+            }))
+        });
+        Ok(change.await?)
+    }
+
     async fn get(&self) -> Result<Known, MachineLogError> {
         let read = async {
             let arbiter = self.arbiter.clone();

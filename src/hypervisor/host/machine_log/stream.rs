@@ -5,6 +5,7 @@ use std::io::{self, Chain, Read, Take};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use lockstep_machine::log::codec::CUT;
 use lockstep_machine::log::file::LogReader;
 use lockstep_machine::log::frame::{self, FrameKind};
 use lockstep_machine::os::task;
@@ -25,7 +26,7 @@ pub type Stream = LogReader<Chain<Take<File>, Entries>>;
 
 /// The entries of a machine log, as frames of a log file.
 pub struct Entries {
-    batches: mpsc::Receiver<Batch>,
+    batches: Option<mpsc::Receiver<Batch>>,
     frame: Vec<u8>,
     taken: usize,
 }
@@ -33,7 +34,12 @@ pub struct Entries {
 impl Read for Entries {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.taken == self.frame.len() {
-            let Some(batch) = self.batches.blocking_recv() else { return Ok(0) };
+            // What follows a cut needs a later snapshot.
+            let batch = self.batches.as_mut().and_then(mpsc::Receiver::blocking_recv);
+            let Some(batch) = batch.filter(|batch| batch.bytes != CUT) else {
+                self.batches = None;
+                return Ok(0);
+            };
             (self.taken, self.frame) = (0, Vec::with_capacity(batch.bytes.len() + frame::HEADER_BYTES));
             frame::encode(FrameKind::Entries, batch.first, batch.count, &batch.bytes, &mut self.frame)
                 .map_err(io::Error::other)?;
@@ -48,7 +54,7 @@ impl Read for Entries {
 #[doc(hidden)]
 pub async fn has_entry(access: &LogAccess, first: u64) -> Result<bool, MachineLogError> {
     let mut reader = access.read(Token::default(), &access.configuration().await?, first, u64::MAX);
-    Ok(reader.next_now().await?.is_some())
+    Ok(reader.next_now().await?.is_some_and(|batch| batch.bytes != CUT))
 }
 
 /// Opens the log from `snapshot` on, and copies the snapshot to `path`. The log ends when no node has more, or after
@@ -112,7 +118,7 @@ async fn join(
     snapshot: &SnapshotRecord,
     batches: mpsc::Receiver<Batch>,
 ) -> Result<Stream, MachineLogError> {
-    let entries = Entries { batches, frame: Vec::new(), taken: 0 };
+    let entries = Entries { batches: Some(batches), frame: Vec::new(), taken: 0 };
     let (path, skip_bytes) = (path.to_owned(), snapshot.skip_bytes);
     let open = spawn_blocking(move || LogReader::after_snapshot(&path, entries, skip_bytes));
     Ok(open.await.expect("reading does not panic")?)

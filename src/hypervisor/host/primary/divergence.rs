@@ -1,5 +1,6 @@
 //! What a primary does when its backup has diverged: it turns on the machine's
 //! [safe mode](lockstep_machine::machine::safe_mode), and lets the next backup wait until that can protect the guest.
+//! A verified pair loses nothing by a divergence, so it takes the safe mode only after several.
 
 use std::time::{Duration, Instant};
 
@@ -16,6 +17,22 @@ const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const MOST_DOUBLINGS: u32 = 5;
 /// A backup that has lasted this long ends a row of failed joins.
 const STABLE: Duration = Duration::from_secs(10);
+
+/// So many divergences within this time bring a verified pair the safe mode.
+const REPEATED: (usize, Duration) = (3, Duration::from_secs(600));
+
+/// The times of the recent divergences.
+#[derive(Default)]
+pub(super) struct Divergences(Vec<Instant>);
+
+impl Divergences {
+    /// Adds one, and returns whether they count as repeated.
+    fn add(&mut self, now: Instant) -> bool {
+        self.0.retain(|at| now - *at < REPEATED.1);
+        self.0.push(now);
+        self.0.len() >= REPEATED.0
+    }
+}
 
 /// Keeps backups that cannot follow from joining one after the other.
 #[derive(Default)]
@@ -54,7 +71,9 @@ impl Driver<'_> {
             self.role.back_off.fails(Instant::now());
         }
         if has_diverged {
-            safe_mode.force();
+            if !self.protocol.common().is_verified() || self.role.divergences.add(Instant::now()) {
+                safe_mode.force();
+            }
             // No restore could replay the log so far.
             if self.host.machine_log.is_some() {
                 (self.role.snapshots, self.role.needs_snapshot) = (None, true);

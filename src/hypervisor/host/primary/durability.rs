@@ -57,6 +57,7 @@ impl Driver<'_> {
     }
 
     fn on_progress(&mut self, progress: Progress) -> Result<(), PairError> {
+        self.tend_cut()?;
         self.host.let_out_durable();
         self.stall_or_resume();
         self.feed_durable()?;
@@ -68,6 +69,15 @@ impl Driver<'_> {
             }
             Some(_) | None => Ok(()),
         }
+    }
+
+    /// Lets out what has waited since a cut, as soon as no restore can contradict it.
+    pub(super) fn tend_cut(&mut self) -> Result<(), PairError> {
+        let Some(log) = self.host.machine_log.as_mut().filter(|_| self.role.follows_cut) else { return Ok(()) };
+        log.tend_cut(!self.role.needs_snapshot, self.role.recording.outgoing.has_guest_ended());
+        self.role.follows_cut = log.is_cut();
+        self.host.let_out_durable();
+        self.feed_durable()
     }
 
     /// Sends entries that no output waits for, and has snapshots made. Called regularly.
@@ -90,7 +100,7 @@ impl Driver<'_> {
             && let Some(vm) = self.host.vm()
             && let Some(log) = self.host.machine_log.as_mut().filter(|log| log.written().is_some())
         {
-            let schedule = match self.role.needs_snapshot {
+            let schedule = match self.role.needs_snapshot || std::mem::take(&mut self.role.wants_snapshot) {
                 true => Schedule::urgent(after),
                 false => Schedule::new(after, log.take_recovery_time()),
             };

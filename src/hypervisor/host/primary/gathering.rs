@@ -1,7 +1,6 @@
 //! The primary's part in the [gathering](crate::host::gathering) of outputs: it knows whether a batch is under way, and
 //! whether a [horizon](super::horizon) will take along what has gathered.
 
-use lockstep_replication::ReleaseOn;
 use lockstep_replication::common::Replica;
 use lockstep_replication::phase::Phase;
 
@@ -22,7 +21,7 @@ impl Driver<'_> {
 
     /// Outputs of entries below this number wait neither for the backup nor for the nodes.
     fn released(&self) -> u64 {
-        let log = self.host.machine_log.as_ref().filter(|log| log.release_on() != ReleaseOn::Backup);
+        let log = self.host.machine_log.as_ref().filter(|log| log.holds_outputs());
         self.host.released(self.protocol.acked()).min(log.map_or(u64::MAX, |log| log.durable()))
     }
 }

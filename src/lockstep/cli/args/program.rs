@@ -111,6 +111,11 @@ pub(in crate::cli) struct ProgramArgs {
     /// router (`lockstep agent --route-command`).
     #[arg(long, value_name = "ADDRESS")]
     address: Option<Address>,
+    /// In a pair: let an output leave only when the backup has reproduced it, as between unequal hosts
+    ///
+    /// This is slower, but no divergence can lose the VM or contradict an output. It implies --any-cpu.
+    #[arg(long)]
+    verify_outputs: bool,
     /// Ports that are open at that address. Agents of other releases give this.
     #[arg(long, hide = true)]
     open_port: Vec<OpenPorts>,
@@ -220,6 +225,7 @@ impl ProgramArgs {
             all_ports,
             host_gateway,
             docker_socket,
+            verify_outputs,
         } = self.clone();
         let mut program = Program::from_options(&Vec::from_iter(pod.iter().map(|setting| format!("--pod={setting}"))))?;
         program.env = [env_file::read(&env_file)?, env].concat();
@@ -256,6 +262,7 @@ impl ProgramArgs {
         program.opens_all_ports = all_ports;
         program.host_aliases = host_gateway;
         program.docker_sockets = docker_socket;
+        program.verifies_outputs = verify_outputs;
         Ok(program)
     }
 }

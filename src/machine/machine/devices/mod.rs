@@ -435,7 +435,7 @@ impl Devices {
                 let pv = (pv.safepoint_page, pv.wall_offset_ns());
                 bincode::encode_to_vec((V3_STATE_VERSION, pic, pit, uart, pv, nic, blk, exit_code), config)
             }
-            Revision::V4 | Revision::V5 => bincode::encode_to_vec(state, config),
+            Revision::V4 | Revision::V5 | Revision::V6 => bincode::encode_to_vec(state, config),
         };
         xxh3_64(&bytes.expect("encoding to memory"))
     }

@@ -2,7 +2,7 @@
 //! record (see `lockstep-abi`).
 
 use bincode::{Decode, Encode};
-use lockstep_abi::{pv, report, time};
+use lockstep_abi::{cpu, pv, report, time};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend};
 
 use crate::machine::cpuid::Description;
@@ -36,6 +36,7 @@ pub(in crate::machine) fn describe_cpu(description: &Description, offset: u64, d
     let [leaf1, leaf7, extended] = description.cpu.bits();
     let (low, high) = match offset {
         pv::CPU_FEATURES => (leaf1, leaf7),
+        pv::CPU_EXTENDED if description.revision >= Revision::V6 => (extended, description.host | cpu::host::ANY),
         pv::CPU_EXTENDED => (extended, description.host),
         pv::CPU_STATE => (description.components, description.state_bytes),
         _ => return,

@@ -88,6 +88,8 @@ pub struct Registers {
     pub float: Box<[u8; XSAVE_BYTES]>,
     msrs: [u64; OWN_MSRS.len()],
     pub cpuid: Vec<CpuidLeaf>,
+    /// CPUID leaves that describe `float`.
+    pub host_layout: Vec<CpuidLeaf>,
     pub description: Description,
     pub address_bits: u32,
     /// What has flushed the TLB since ring 3 has last run natively.
@@ -142,6 +144,7 @@ impl Registers {
             float: Box::new([0; XSAVE_BYTES]),
             msrs: OWN_MSRS.map(|index| if index == PAT { 0x0007_0406_0007_0406 } else { 0 }),
             cpuid: cpuid.to_vec(),
+            host_layout: cpuid.to_vec(),
             description: Description::of(cpuid),
             address_bits: leaf(0x8000_0008).map_or(36, |width| (width & 0xff).clamp(32, 52)),
             flush: Some(Flush::Other),
@@ -253,7 +256,7 @@ impl Registers {
 
     /// The guest's components of the XSAVE state beyond x87 and SSE: their bits and their bytes.
     fn extended(&self) -> impl Iterator<Item = (u8, std::ops::Range<usize>)> {
-        self.cpuid.iter().filter(|leaf| leaf.leaf == STATE).filter_map(|leaf| {
+        self.host_layout.iter().filter(|leaf| leaf.leaf == STATE).filter_map(|leaf| {
             let (number, [bytes, start, ..]) = (leaf.subleaf.filter(|it| (2..8).contains(it))?, leaf.registers);
             let place = start as usize..start as usize + bytes as usize;
             let fits = place.start >= xsave::HEADER.end && place.end <= XSAVE_BYTES;

@@ -98,6 +98,12 @@ impl ProcessVcpu {
         })
     }
 
+    /// Its XSAVE areas have the layout of these CPUID leaves.
+    pub fn with_host_layout(mut self, leaves: &[CpuidLeaf]) -> Self {
+        self.registers.host_layout = leaves.into();
+        self
+    }
+
     pub fn spaces(&self) -> Arc<Spaces> {
         self.spaces.clone()
     }

@@ -2,10 +2,13 @@
 //! [safe mode](crate::machine::safe_mode), and takes that state in a replay: see
 //! [`preemption`](crate::machine::preemption).
 
+use lockstep_abi::cpu::host;
+
 use super::{Access, Machine, failed};
 use crate::machine::execution_point::ExecutionPoint;
 use crate::machine::interface::{Halt, Inputs, Outputs};
 use crate::machine::preemption::{Arrival, InvalidPart, Part, Processor, Stop};
+use crate::machine::processors;
 use crate::machine::revision::Revision;
 use crate::machine::vcpu::RepeatedExit;
 use crate::machine::vcpu_state::VcpuState;
@@ -57,8 +60,9 @@ impl Machine {
     pub(super) fn begin_in_safe_mode<D: Inputs + Outputs>(&mut self, interface: &D) -> Result<bool, Halt> {
         let is_replayed = self.digest.is_some() && interface.logs_preemptions();
         let is_possible = is_replayed && interface.is_live() && self.revision >= Revision::V5;
+        let traps = self.vcpu.description().host & host::SOFTWARE == 0 && !processors::is_software();
         // An instruction that has read from a device makes its other accesses in the replay too.
-        let is_safe = self.safe_mode.decide(self.devices.streams, is_possible)
+        let is_safe = self.safe_mode.decide(self.devices.streams, is_possible, traps)
             && self.complete_access().map_err(failed("complete an access"))?;
         self.safepoints.set_skipped(is_safe);
         Ok(is_safe)
@@ -84,7 +88,13 @@ impl Machine {
         Ok(())
     }
 
-    fn log_arrival(&self, interface: &mut impl Outputs, vcpu: VcpuState, polls: u64, stop: Stop) -> Result<(), Halt> {
+    fn log_arrival(
+        &mut self,
+        interface: &mut impl Outputs,
+        vcpu: VcpuState,
+        polls: u64,
+        stop: Stop,
+    ) -> Result<(), Halt> {
         let arrival = Arrival { polls, stop, is_forced: self.safe_mode.is_forced() };
         self.log_state(interface, self.at, vcpu, Some(&arrival))?;
         self.safepoints.set_skipped(false);
@@ -93,21 +103,49 @@ impl Machine {
 
     /// Logs the state that a replay takes at `at`.
     fn log_state(
-        &self,
+        &mut self,
         interface: &mut impl Outputs,
         at: ExecutionPoint,
         vcpu: VcpuState,
         arrival: Option<&Arrival>,
     ) -> Result<(), Halt> {
         let pages = self.pages.take_for_preemption().map_err(failed("log the guest's state"))?;
+        let is_checked = self.revision >= Revision::V6 && self.safe_mode.checks_states();
+        let other_pages = is_checked.then(|| self.digest_without(&pages)).flatten();
         let processor = Processor { vcpu, pic: self.devices.pic };
         let bytes = |number: u32| self.pages.ram().page(number as usize).expect("it was written");
         let parts = pages.len().div_ceil(Part::MAX_PAGES).max(1);
         (0..parts).try_for_each(|index| {
             let numbers = pages.iter().skip(index * Part::MAX_PAGES).take(Part::MAX_PAGES);
-            let last = (index + 1 == parts).then_some((&processor, arrival));
+            let last = (index + 1 == parts).then_some((&processor, other_pages, arrival));
             interface.preempted(at, Part::pack(index as u32, numbers.map(|&number| (number, bytes(number))), last))
         })
+    }
+
+    /// The digest of all memory but these pages. The written pages must have been collected.
+    fn digest_without(&mut self, pages: &[u32]) -> Option<u128> {
+        let (digest, skipped) = (self.digest.as_mut()?, self.pages.safepoint_page());
+        let read = |page| self.pages.ram().page(page).filter(|_| Some(page as u32) != skipped);
+        digest.update(&self.pages.take_collected_for_digest(), read);
+        Some(digest.without(pages))
+    }
+
+    /// Whether the pages that a state does not carry are the same here, as far as it says. Otherwise loading it would
+    /// merge two memories into one that no execution has had.
+    pub(super) fn has_other_pages_of(&mut self, parts: &[Part]) -> Result<bool, Halt> {
+        let Some((last, earlier)) = parts.split_last().filter(|_| self.revision >= Revision::V6) else {
+            return Ok(true);
+        };
+        let last = last.unpack().map_err(invalid)?;
+        let Some(logged) = last.other_pages else { return Ok(true) };
+        let mut carried = Vec::from_iter(last.pages().map(|(number, _)| number));
+        for part in earlier {
+            carried.extend(part.unpack().map_err(invalid)?.pages().map(|(number, _)| number));
+        }
+        self.clear_traps().map_err(failed("remove breakpoints"))?;
+        self.complete_access().map_err(failed("complete an access"))?;
+        self.pages.take_for_preemption().map_err(failed("compare a preemption"))?;
+        Ok(self.digest_without(&carried).is_none_or(|own| own == logged))
     }
 
     /// Takes the state in which the recorded guest has stopped after this execution point.
@@ -115,7 +153,6 @@ impl Machine {
         if parts.is_empty() {
             return Ok(Next::Events);
         }
-        let invalid = |source: InvalidPart| Halt::Failed { what: "replay the log", source: Box::new(source) };
         self.clear_traps().map_err(failed("remove breakpoints"))?;
         // Completing the last access may write to memory.
         self.complete_access().map_err(failed("skip to a preemption"))?;
@@ -166,4 +203,8 @@ impl Machine {
         self.at = ExecutionPoint::new(self.at.exits + 1, polls);
         self.safepoints.set_exits(self.at.exits);
     }
+}
+
+fn invalid(source: InvalidPart) -> Halt {
+    Halt::Failed { what: "replay the log", source: Box::new(source) }
 }

@@ -95,7 +95,7 @@ impl Machine {
         };
         Ok(Digest {
             memory,
-            registers: self.vcpu.registers()?,
+            registers: self.registers_for_digest()?,
             system: self.vcpu.system_hash_as(self.revision)?,
             fpu: self.vcpu.fpu_hash()?,
             devices: self.devices.digest_as(self.revision),

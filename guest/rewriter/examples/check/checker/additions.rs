@@ -2,7 +2,7 @@
 
 use super::processor::{Processor, STATUS, Store};
 use super::taint::prove_dead;
-use super::{COMPONENTS, COUNTER, CPUID, Checker, TARGETS};
+use super::{COMPONENTS, COUNTER, CPUID, Checker, EMULATION, TARGETS};
 use iced_x86::{Code, Instruction, Mnemonic, Register};
 use lockstep_rewriter::scratch;
 
@@ -27,12 +27,12 @@ fn is_own(address: u64) -> bool {
 pub fn saves_state(one: &Instruction) -> bool {
     use Mnemonic::*;
     matches!(one.mnemonic(), Xsave | Xsave64 | Xsaveopt | Xsaveopt64 | Xsavec | Xsavec64 | Fxsave | Fxsave64)
-        || matches!(one.code(), Code::Fnstenv_m28byte | Code::Fnsave_m108byte)
+        || matches!(one.code(), Code::Fnstenv_m28byte | Code::Fnsave_m108byte | Code::Xrstor_mem | Code::Xrstor64_mem)
 }
 
 impl<'a> Checker<'a> {
     /// A random state and its complement, so that each bit has both values.
-    fn states(&mut self, rip: u64) -> [Processor<'a>; 2] {
+    pub fn states(&mut self, rip: u64) -> [Processor<'a>; 2] {
         let (registers, flags) = ([(); 16].map(|()| self.random.next_u64()), self.random.next_u64());
         let stubs = (self.rewritten.stubs_at, &self.rewritten.stubs[..]);
         [0, u64::MAX].map(|flip| {
@@ -127,6 +127,19 @@ impl<'a> Checker<'a> {
         Ok(())
     }
 
+    /// Checks the way into the kernel for an instruction that it computes.
+    pub fn emulation_entry(&mut self, at: u64, address: u64) -> Result<(), String> {
+        for start in self.states(at) {
+            let end = self.run(&start, |_| false)?;
+            let shown = (end.rip, end.load(word(scratch::RESUME), 8), end.registers, end.flags);
+            require!(
+                shown == (EMULATION.into(), address, start.registers, start.flags),
+                "{address:#x} enters the kernel wrongly"
+            );
+        }
+        Ok(())
+    }
+
     /// Checks the replacement of an `rdtsc` or `rdtscp`. Returns where its routine comes back to.
     pub fn counter_entry(&mut self, at: u64, original: &Instruction) -> Result<u64, String> {
         let mut back = None;
@@ -176,28 +189,32 @@ impl<'a> Checker<'a> {
             "a fault at {address:#x} shows the stub"
         );
 
-        // The bytes of the area that get a value which is independent of the host, and that value.
+        // The bytes of the area that get a value which is independent of the host, and their values.
         let components = start.registers[RAX] & u64::from(COMPONENTS);
-        let (emulated, value, has_mask) = match code {
+        let legacy = |components: u64| {
+            let (pointers, mask) = ((6..24).filter(|_| components & 1 != 0), (30..32).filter(|_| components & 6 != 0));
+            Vec::from_iter(pointers.chain(mask).map(|offset| (offset, 0)))
+        };
+        let (emulated, has_mask): (Vec<(u64, u64)>, _) = match code {
             Code::Xsave_mem | Code::Xsave64_mem => {
                 // The processor marks none of them as in use, and keeps the other bits.
                 let others = start.registers[RBX] & 0xff & !components;
                 state.store(area.wrapping_add(512), 1, others);
-                (512..513, others | components, true)
+                ([legacy(components), vec![(512, others | components)]].concat(), true)
             }
-            Code::Xsavec_mem | Code::Xsavec64_mem => (0..0, 0, true),
-            Code::Fxsave_m512byte | Code::Fxsave64_m512byte => (6..24, 0, false),
-            _ => (12..26, 0, false),
+            Code::Xsavec_mem | Code::Xsavec64_mem | Code::Xrstor_mem | Code::Xrstor64_mem => (Vec::new(), true),
+            Code::Fxsave_m512byte | Code::Fxsave64_m512byte => (legacy(3), false),
+            _ => ((12..26).map(|at| (at, 0)).chain([2, 3, 6, 7, 10, 11, 26, 27].map(|at| (at, 0xff))).collect(), false),
         };
         let mask = state.registers[RDX] << 32 | state.registers[RAX] & 0xffff_ffff;
         require!(!has_mask || mask == components, "{address:#x} saves the components {mask:#x}");
 
         state.rip = new.next_ip();
-        let is_emulated = |at: u64| emulated.contains(&at.wrapping_sub(area));
+        let is_emulated = |at: u64| emulated.iter().any(|byte| byte.0 == at.wrapping_sub(area));
         let end = self.run(&state, is_emulated)?;
         let stays_inside =
             |store: &Store| is_own(store.address) || is_emulated(store.address.wrapping_add(store.bytes as u64 - 1));
-        let has_value = emulated.clone().all(|offset| end.load(area.wrapping_add(offset), 1) == value);
+        let has_value = emulated.iter().all(|&(offset, value)| end.load(area.wrapping_add(offset), 1) == value);
         require!(has_value && end.stores.iter().all(stays_inside), "{address:#x} leaves wrong bytes");
         require!((end.registers, end.flags) == (start.registers, start.flags), "{address:#x} changes registers");
         Ok(end.rip)

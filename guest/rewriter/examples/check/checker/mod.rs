@@ -16,6 +16,7 @@ macro_rules! require {
 }
 
 mod additions;
+mod approximations;
 mod file;
 pub mod places;
 mod processor;
@@ -24,7 +25,9 @@ mod taint;
 use file::{File, decode};
 use iced_x86::{FlowControl, Instruction, InstructionInfoFactory, Mnemonic};
 use lockstep_kernels::random::Random;
-use lockstep_rewriter::{Error, Machine, Origins, Patch, Rewritten, Targets, Trapped, rewrite_with_counter};
+use lockstep_rewriter::{
+    Error, Extensions, Machine, Origins, Patch, Rewritten, Targets, Transcendental, Trapped, rewrite_extended,
+};
 
 pub const TARGETS: Targets = Targets {
     count: 0x7f00_0000,
@@ -38,16 +41,17 @@ pub const TARGETS: Targets = Targets {
 };
 const CPUID: u32 = 0x7f00_1200;
 const COUNTER: u32 = 0x7f00_1300;
+const EMULATION: u32 = 0x7f00_1400;
 const COMPONENTS: u8 = 7;
 
 /// Rewrites a file for the machine that the checker expects.
 pub fn rewrite(file: &[u8]) -> Result<Option<Rewritten>, Error> {
     let routine = [&[0xb8][..], &COUNTER.to_le_bytes(), &[0xff, 0xe0]].concat(); // mov eax, COUNTER; jmp rax
-    rewrite_with_counter(
+    rewrite_extended(
         file,
         &TARGETS,
         &Machine { components: COMPONENTS, cpuid: Some(CPUID), progress: &|| true },
-        Some(&routine),
+        Some(Extensions { counter: &routine, emulation: EMULATION }),
     )
 }
 
@@ -84,6 +88,17 @@ fn end(patch: &Patch) -> u64 {
 fn is_emulated(one: &Instruction) -> bool {
     use Mnemonic::*;
     matches!(one.mnemonic(), Rdtsc | Rdtscp | Cpuid | Xgetbv | Rdpmc | Rdpid | Rdrand | Rdseed)
+        || is_transcendental(one)
+}
+
+fn is_transcendental(one: &Instruction) -> bool {
+    use Mnemonic::*;
+    matches!(one.mnemonic(), F2xm1 | Fyl2x | Fyl2xp1 | Fpatan | Fptan | Fsincos | Fsin | Fcos)
+}
+
+/// Whether a stub must do its work in another way.
+fn is_replaced(one: &Instruction) -> bool {
+    additions::saves_state(one) || approximations::is_approximation(one)
 }
 
 impl Checker<'_> {
@@ -127,8 +142,7 @@ impl Checker<'_> {
         }
         let [start, end] = [patch.address, end(patch)].map(|at| at.wrapping_sub(self.rewritten.stubs_at) as i32);
         let is_optional = self.origins.optional_patches(start..end).next() == Some(start..end);
-        let must_stay =
-            || pairs.is_empty() || pairs.iter().any(|pair| additions::saves_state(&self.file.instruction(pair.1)));
+        let must_stay = || pairs.is_empty() || pairs.iter().any(|pair| is_replaced(&self.file.instruction(pair.1)));
         require!(is_optional || must_stay(), "it would stay in a page that becomes writable");
         Ok(())
     }
@@ -140,6 +154,11 @@ impl Checker<'_> {
         if let Some(copy) = self.origins.copy(distance) {
             require!(new.is_invalid() && Origins::is_cover(code[0]), "a jump to {address:#x} does not trap");
             return Ok(Some((self.rewritten.stubs_at + u64::from(copy), address)));
+        }
+        if let Some(computed) = code.first_chunk().copied().and_then(Transcendental::decode) {
+            let is_same = format!("{computed:?}") == format!("{:?}", original.mnemonic());
+            require!(new.is_invalid() && is_same && original.len() == 2, "the kernel would compute {computed:?}");
+            return Ok(None);
         }
         if let Some((trapped, length)) = Trapped::decode(code) {
             let operand =
@@ -176,12 +195,18 @@ impl Checker<'_> {
         if additions::saves_state(&original) {
             return Ok(vec![(self.state_save(at, &original)?, next)]);
         }
+        if approximations::is_approximation(&original) {
+            return Ok(vec![(self.approximation(at, &original)?, next)]);
+        }
         require!(
             [address >> 12, (next - 1) >> 12] == [self.page; 2],
             "it has a copy of {address:#x}, from another page"
         );
         if matches!(original.mnemonic(), Mnemonic::Syscall | Mnemonic::Cpuid) {
             return self.kernel_entry(at, &original).map(|()| Vec::new());
+        }
+        if is_transcendental(&original) {
+            return self.emulation_entry(at, address).map(|()| Vec::new());
         }
         if matches!(original.mnemonic(), Mnemonic::Rdtsc | Mnemonic::Rdtscp) {
             return Ok(vec![(self.counter_entry(at, &original)?, next)]);

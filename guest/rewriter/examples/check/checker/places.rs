@@ -1,8 +1,7 @@
 //! Checks where the patches are, against a plain disassembly of the functions.
 
-use super::additions::saves_state;
 use super::file::File;
-use super::{end, is_emulated};
+use super::{end, is_emulated, is_replaced};
 use iced_x86::{Decoder, DecoderOptions, Instruction, Mnemonic};
 use lockstep_rewriter::Patch;
 use std::ops::Range;
@@ -47,6 +46,6 @@ pub fn misplaced(file: &File, patches: &[Patch]) -> Vec<String> {
 /// The instructions that a replay needs a patch for, but that have none. That is right only if they are data.
 pub fn missed(file: &[u8], patches: &[Patch]) -> Vec<u64> {
     let is_missed =
-        |one: &Instruction| (is_emulated(one) || saves_state(one)) && touching(patches, one.ip(), 1).is_none();
+        |one: &Instruction| (is_emulated(one) || is_replaced(one)) && touching(patches, one.ip(), 1).is_none();
     instructions(&File::read(file)).filter(is_missed).map(|one| one.ip()).collect()
 }

@@ -110,6 +110,7 @@ impl Processor<'_> {
             ConditionCode::None => Some(true),
             ConditionCode::o => Some(self.flags & Flag::OF != 0),
             ConditionCode::ae => Some(self.flags & Flag::CF == 0),
+            ConditionCode::e => Some(self.flags & Flag::ZF != 0),
             ConditionCode::ne => Some(self.flags & Flag::ZF == 0),
             _ => None,
         }
@@ -129,9 +130,9 @@ impl Processor<'_> {
                 self.registers[0] = self.registers[0] & !0xff00 | ah << 8;
             }
             Sahf => IN_AH.iter().for_each(|&(flag, bit)| self.set(flag, self.registers[0] >> (8 + bit) & 1 != 0)),
-            Jmp | Jae | Jne if self.holds(one.condition_code())? => self.rip = self.read(one, 0)?,
-            Jae | Jne => {}
-            Add | Inc | Sub | Cmp | And | Or => self.arithmetic(one)?,
+            Jmp | Jae | Je | Jne if self.holds(one.condition_code())? => self.rip = self.read(one, 0)?,
+            Jae | Je | Jne => {}
+            Add | Inc | Sub | Cmp | And | Or | Test => self.arithmetic(one)?,
             _ => return None,
         }
         Some(())
@@ -148,7 +149,7 @@ impl Processor<'_> {
             Add => (sum, sum < a, (a ^ sum) & (b ^ sum)),
             Inc => (sum, self.flags & Flag::CF != 0, !a & sum),
             Sub | Cmp => (difference, a < b, (a ^ b) & (a ^ difference)),
-            And => (a & b, false, 0),
+            And | Test => (a & b, false, 0),
             _ => (a | b, false, 0),
         };
         self.set(Flag::CF, carry);
@@ -156,7 +157,7 @@ impl Processor<'_> {
         self.set(Flag::SF, result & sign != 0);
         self.set(Flag::ZF, result == 0);
         self.set(Flag::PF, (result as u8).count_ones().is_multiple_of(2));
-        self.set(Flag::AF, !matches!(mnemonic, And | Or) && (a ^ b ^ result) & 16 != 0);
-        if mnemonic == Cmp { Some(()) } else { self.write(one, result) }
+        self.set(Flag::AF, !matches!(mnemonic, And | Or | Test) && (a ^ b ^ result) & 16 != 0);
+        if matches!(mnemonic, Cmp | Test) { Some(()) } else { self.write(one, result) }
     }
 }

@@ -1,0 +1,158 @@
+//! Which processors can share a VM, and which machine it boots on.
+
+use lockstep_machine::machine::Backend;
+use lockstep_machine::machine::cpu::Cpu;
+use lockstep_replication::{ReleaseOn, cpus_match};
+
+use super::features::{self, Feature};
+use super::filter::{BACKEND_LABEL, NO_STOCK_KERNELS};
+use crate::records::Host;
+use crate::spec::{Guest, Spec};
+use crate::state::View;
+
+/// What decides how a host executes a guest.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Kind {
+    cpu: String,
+    backend: String,
+    is_software: bool,
+}
+
+impl Kind {
+    pub fn of(agent: &Host) -> Self {
+        let is_software = agent.labels.contains_key(NO_STOCK_KERNELS);
+        Kind { cpu: agent.cpu.clone(), backend: backend(agent).into(), is_software }
+    }
+
+    /// Whether this host executes a guest in the same way.
+    pub fn matches(&self, agent: &Host) -> bool {
+        cpus_match(&self.cpu, &agent.cpu, false) && *self == Kind { cpu: self.cpu.clone(), ..Kind::of(agent) }
+    }
+}
+
+/// Agents of releases without that label have only KVM.
+pub(super) fn backend(agent: &Host) -> &str {
+    agent.labels.get(BACKEND_LABEL).map_or(Backend::Kvm.name(), String::as_str)
+}
+
+pub(super) fn instruction_sets(agent: &Host) -> Option<Cpu> {
+    agent.instruction_sets.parse().ok()
+}
+
+fn has_any_cpu(agent: &Host) -> bool {
+    features::check(agent, &[Feature::ANY_CPU]).is_ok()
+}
+
+/// Whether these hosts can be the VM's pair, however their processors differ.
+pub(super) fn can_mix(spec: &Spec, hosts: [&Host; 2]) -> bool {
+    hosts.into_iter().all(has_any_cpu)
+        && !spec.guest.as_ref().is_some_and(Guest::is_stock)
+        && spec.log.as_ref().is_none_or(|log| log.release_on != ReleaseOn::Quorum)
+}
+
+/// The agents that have the labels for a VM.
+fn labelled<'a>(view: &'a View, spec: &'a Spec) -> impl Iterator<Item = &'a Host> {
+    let agents = view.hosts.values().filter_map(|host| host.record.as_ref());
+    agents.filter(|agent| spec.require.iter().all(|(key, value)| agent.labels.get(key) == Some(value)))
+}
+
+/// Whether `other` could get a guest of any revision that boots on `first`.
+fn is_related(spec: &Spec, first: &Host, other: &Host) -> bool {
+    // A VM with a log can be restored on any model, and then needs no peer of its first one.
+    cpus_match(&first.cpu, &other.cpu, spec.allow_other_cpu || spec.log.is_some())
+}
+
+/// What all hosts share on which a VM that boots on `first` may run later. `None`: one of them has the previous release.
+pub fn shared_cpu(view: &View, spec: &Spec, first: &Host) -> Option<Cpu> {
+    let level = |agent| instruction_sets(agent).map(|cpu| cpu.level);
+    // An image may need the level that equal hosts can give it.
+    let keeps_level =
+        spec.backups == 0 || labelled(view, spec).any(|it| it.name != first.name && Kind::of(first).matches(it));
+    let is_possible = |agent| {
+        is_related(spec, first, agent) || can_mix(spec, [first, agent]) && !(keeps_level && level(agent) < level(first))
+    };
+    let mut agents = labelled(view, spec).filter(|agent| is_possible(*agent)).chain([first]);
+    agents.try_fold(Cpu::HIGHEST, |shared, agent| Some(shared.shared_with(instruction_sets(agent)?)))
+}
+
+/// Whether the backup that was chosen for a VM can follow `first` only with `--any-cpu`.
+pub(crate) fn needs_any_cpu(view: &View, vm: &str, spec: &Spec, first: &Host) -> bool {
+    let backup = || view.hosts.get(view.vms.get(vm)?.placement.as_ref()?.is.backup.as_ref()?)?.record.as_ref();
+    let is_trusted =
+        |it: &Host| Kind::of(first).matches(it) || spec.allow_other_cpu && cpus_match(&first.cpu, &it.cpu, true);
+    backup().is_some_and(|backup| can_mix(spec, [first, backup]) && !is_trusted(backup))
+}
+
+/// Whether `--any-cpu` keeps no host from running a VM that boots on `first`.
+pub(crate) fn all_know_any_cpu(view: &View, spec: &Spec, first: &Host) -> bool {
+    !spec.guest.as_ref().is_some_and(Guest::is_stock)
+        && labelled(view, spec).filter(|agent| is_related(spec, first, agent)).all(has_any_cpu)
+}
+
+/// Whether a VM's possible hosts differ from this one.
+pub(crate) fn are_mixed(view: &View, spec: &Spec, host: &Host) -> bool {
+    !labelled(view, spec).all(|agent| Kind::of(host).matches(agent))
+}
+
+#[cfg(test)]
+mod tests {
+    use lockstep_arbiter::Claim;
+
+    use super::*;
+    use crate::scheduling::filter::{Fitting, Wanted};
+    use crate::scheduling::times::Times;
+    use crate::spec::Log;
+    use crate::state::{HostView, Vm};
+
+    /// The first letter of a name is the vendor, and `old` has release 0.5. Later hosts have more memory.
+    fn cluster(names: &[&str]) -> View {
+        let mut view = View::default();
+        for (name, capacity_mib) in names.iter().zip(1000..) {
+            let labels = (!name.ends_with("old")).then(features::label).into_iter().collect();
+            let instruction_sets = if name.starts_with('a') { "x86-64-v3+aes" } else { "x86-64-v2" }.into();
+            let (name, cpu) = (name.to_string(), format!("{} family 1", &name[..1]));
+            let host = Host { name: name.clone(), cpu, capacity_mib, labels, instruction_sets, ..Host::default() };
+            view.hosts.insert(name, HostView { record: Some(host), ..HostView::default() });
+        }
+        view
+    }
+
+    fn choose(view: &View, spec: &Spec, other: Option<&str>) -> Option<String> {
+        Fitting { view, times: &Times::default() }.choose(&Wanted { vm: "vm", spec, other }, None).ok()
+    }
+
+    fn logged(release_on: ReleaseOn) -> Spec {
+        Spec { log: Some(Log { quorum: "2/3".into(), release_on }), ..Spec::default() }
+    }
+
+    #[test]
+    fn equal_hosts_come_first_and_others_will_do() {
+        let (view, spec) = (cluster(&["a1", "a2", "b", "c-old"]), Spec::default());
+        assert_eq!([None, Some("a2"), Some("b")].map(|other| choose(&view, &spec, other).unwrap()), ["a2", "a1", "a2"]);
+        assert_eq!(choose(&view, &spec, Some("c-old")), None);
+        assert_eq!(choose(&view, &logged(ReleaseOn::Quorum), Some("b")), None);
+    }
+
+    #[test]
+    fn a_restore_prefers_the_processor_that_wrote_the_log() {
+        let mut view = cluster(&["b", "a1", "a2"]);
+        let claim = Claim { generation: 2, host: 1, host_name: "b".into(), shared_with: None, control: None };
+        view.vms.insert("vm".into(), Vm { register: Some(claim), placement: Some(Default::default()), ..Vm::default() });
+        assert_eq!(choose(&view, &logged(ReleaseOn::Both), None).unwrap(), "b");
+        assert_eq!(choose(&view, &Spec::default(), None).unwrap(), "a2");
+    }
+
+    #[test]
+    fn a_guest_boots_on_what_its_possible_hosts_can_run() {
+        for (names, expected) in [
+            (&["a", "b", "c-old"][..], ("x86-64-v2", true)),
+            (&["a", "a2", "b"], ("x86-64-v3+aes", true)),
+            (&["a", "a-old"], ("x86-64-v3+aes", false)),
+        ] {
+            let (view, spec) = (cluster(names), Spec::default());
+            let first = view.hosts["a"].record.as_ref().unwrap();
+            let cpu = shared_cpu(&view, &spec, first).unwrap().to_string();
+            assert_eq!((&*cpu, all_know_any_cpu(&view, &spec, first)), expected, "{names:?}");
+        }
+    }
+}
