@@ -171,7 +171,9 @@ pub fn check(image: &Tree, name: &str, path: &str, directory: &str) -> Result<()
         true => vec![Path::new("/").join(directory).join(name)],
         false => path.split(':').map(|place| Path::new("/").join(directory).join(place).join(name)).collect(),
     };
-    let found = candidates.iter().find(|candidate| image.resolve(candidate).is_some());
+    // As with `execvp`, what cannot be executed counts only for the error.
+    let found =
+        candidates.iter().filter(|it| image.resolve(it).is_some()).min_by_key(|it| executable(image, it).is_none());
     let Some(mut program) = found.cloned() else {
         return Err(ProgramError::NotInImage { name: name.into(), similar: similar(image, name) });
     };
@@ -190,12 +192,13 @@ pub fn check(image: &Tree, name: &str, path: &str, directory: &str) -> Result<()
     Ok(())
 }
 
+fn executable<'a>(image: &'a Tree, path: &Path) -> Option<&'a Data> {
+    let node = image.node(image.resolve(path)?);
+    if let (Kind::File(data), 1..) = (&node.kind, node.permissions & 0o111) { Some(data) } else { None }
+}
+
 fn read(image: &Tree, path: &Path) -> Result<Program, ProgramError> {
-    let node = image.resolve(path).map(|id| image.node(id));
-    let data = match node.map(|node| (&node.kind, node.permissions & 0o111)) {
-        Some((Kind::File(data), 1..)) => data,
-        _ => return Err(ProgramError::NotExecutable(path.into())),
-    };
+    let data = executable(image, path).ok_or_else(|| ProgramError::NotExecutable(path.into()))?;
     let bytes = program_bytes(data).map_err(|source| ProgramError::Read { path: path.into(), source })?;
     Program::read(&bytes).map_err(|why| ProgramError::Unfit { path: path.into(), why })
 }

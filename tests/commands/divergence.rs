@@ -53,3 +53,24 @@ fn it_survives_a_power_failure_after_its_divergence_and_restarts_if_none_was_not
     }
     goes_on();
 }
+
+#[test]
+fn a_restore_that_diverges_among_unequal_hosts_tries_each_and_offers_a_boot() {
+    let directory = tempfile::tempdir_in(support::scratch()).unwrap();
+    let image = compiled_image(directory.path(), UNREPLAYABLE);
+    let computers = Computers::cluster(&HOSTS, 3);
+    computers.run(
+        "a",
+        &format!("lockstep protect vm --backups 0 --restart always -m 272 --root {image} -- /program later 0"),
+    );
+    eventually("its output", || (chain_length(&computers.run("a", "lockstep logs vm 2>/dev/null")) > 9).then_some(()));
+    computers.run("b", "echo 1 >/etc/cpu-model; sync -f /etc");
+    computers.run("c", "echo 2 >/etc/cpu-model; sync -f /etc");
+    computers.crash_together(&HOSTS);
+    for booting in HOSTS.map(|host| computers.start(host, "true")) {
+        booting.ends().unwrap();
+    }
+    computers.prints("a", "lockstep vms", "no host can restore it from its log: a: its log has diverged");
+    computers.prints("a", "lockstep vms", "from its volumes instead: lockstep protect vm --boot-anew");
+    assert!(computers.run("a", "lockstep protect vm --boot-anew").contains("runs on"));
+}

@@ -216,10 +216,13 @@ fn a_pair_is_started_by_hand() {
 }
 
 /// Follows the PostgreSQL guide, and returns its session too.
-fn with_postgresql() -> (Site, Terminal) {
+fn with_postgresql(models: &[u8]) -> (Site, Terminal) {
     let registry = Registry::start();
     registry.push("postgres:17", &Image::postgres());
     let mut site = Site::routed(&registry);
+    for (host, model) in HOSTS.iter().zip(models) {
+        site.computers.run(host, &format!("echo {model} >/etc/cpu-model"));
+    }
     for host in HOSTS.iter().filter(|_| std::env::var_os("LOCKSTEP_PICTURE").is_some()) {
         site.computers.run(host, "echo 'http = \"7780\"' >/etc/lockstep/agent.toml");
     }
@@ -250,8 +253,25 @@ fn the_readme_leads_with_the_commands_of_the_guide() {
 
 #[test]
 fn postgresql_keeps_its_session_and_its_commits_while_each_host_is_killed() {
+    survives_each_host(&[]);
+}
+
+#[test]
+fn postgresql_does_the_same_on_three_models_of_processor() {
+    let site = survives_each_host(&[1, 2, 3]);
+    site.computers.prints("you", "lockstep vms", "db: its backup verifies its outputs");
+    site.computers.crash_together(&HOSTS);
+    for booting in HOSTS.map(|host| site.computers.start(host, "true")) {
+        booting.ends().unwrap();
+    }
+    site.computers.prints("you", "lockstep events db", "restored from its log");
+    site.computers.prints("you", "lockstep vms", "db: its backup verifies its outputs");
+    assert!(!site.computers.run("you", "lockstep events db").contains("diverged"));
+}
+
+fn survives_each_host(models: &[u8]) -> Site {
     // The guide has killed the first one.
-    let (mut site, session) = with_postgresql();
+    let (mut site, session) = with_postgresql(models);
     for host in &HOSTS[1..] {
         commits(&session);
         site.runs("lockstep cluster status", &["The cluster survives the loss of any one host."]);
@@ -270,11 +290,12 @@ fn postgresql_keeps_its_session_and_its_commits_while_each_host_is_killed() {
         let output = format!("--window-size=1180,912 --screenshot={picture}");
         site.computers.within(HOSTS[0], || support::web::browse("127.0.0.1:7780/#db", &output));
     }
+    site
 }
 
 #[test]
 fn a_cluster_is_operated_and_upgraded() {
-    let (mut site, session) = with_postgresql();
+    let (mut site, session) = with_postgresql(&[]);
     commits(&session);
     site.follows("cluster");
     site.follows("upgrading");

@@ -242,6 +242,14 @@ fn what_cannot_be_started_has_the_status_that_shells_give_it() {
 }
 
 #[test]
+fn the_search_for_a_program_passes_over_what_cannot_be_executed() {
+    let directory = tempfile::tempdir().unwrap();
+    let image = support::linux::busybox_image(directory.path(), "root", &[("sh", "no program")]);
+    let run = |path: &str| lockstep(&["run", "--root", &image, "-e", path, "--", "sh", "-c", "exit 7"]).status.code();
+    assert_eq!(["PATH=/:/bin", "PATH=/"].map(run), [Some(7), Some(126)]);
+}
+
+#[test]
 fn a_program_goes_on_when_its_host_dies() {
     let directory = tempfile::tempdir().unwrap();
     let count = "i=0; while [ $i -lt 200 ]; do i=$((i+1)); echo $i; sleep 0.01; done; exit 5";

@@ -29,6 +29,7 @@ mod named_volumes;
 mod neighbours;
 mod networks;
 mod pods;
+mod portable;
 mod processor;
 mod programs;
 mod pull;

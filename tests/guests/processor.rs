@@ -201,6 +201,12 @@ const PROBES: &str = r#"
 int main(void) {
     unsigned a, b, c, d, others = 0, changed = 0;
     __cpuid(1, a, b, c, d);
+    /* Java runs another function of the same page, both before and after it writes its probe. */
+    char *own = memcpy(mmap(0, 4096, 7, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0), "\xc3", 1);
+    ((void (*)(void))own)();
+    memcpy(own + 512, PROBE, 12);
+    ((void (*)(void))own)();
+    others += ((unsigned (*)(void))(own + 512))() != (a ^ b);
     for (int before = 0; before < 30; before++) {
         char *pages = mmap(0, 8192, 3, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
         char *code = memcpy(pages + 4096 - before, PROBE PROBE "\x0f\xa2", 26);
@@ -216,8 +222,7 @@ fn generated_code_sees_the_guests_processor() {
     let directory = tempfile::tempdir().unwrap();
     let (program, log) = (compiled(directory.path(), PROBES), directory.path().join("log"));
     let said = recorded_and_replayed(&log, &program.each_ref().map(String::as_str));
-    // With hardware virtualisation, KVM answers from the boot's template.
-    assert!(said == "0 0" || !is_software() && said.starts_with("0 "), "{said}");
+    assert_eq!(said, "0 0");
 }
 
 const SPINS: &str = r#"

@@ -90,3 +90,9 @@ fn node() {
 fn java() {
     works(&["java", "Threads.java"], &[]);
 }
+
+#[test]
+fn java_sees_the_guests_processor() {
+    let script = "java -Xlog:os+cpu -version | grep CPU: | grep -v ' adx' && echo done";
+    works(&["bash", "-c", script], &["java"]);
+}

@@ -41,6 +41,7 @@ mod net_partition;
 mod net_ports;
 mod net_replay;
 mod one_lives;
+mod other_vendor;
 mod output_rule;
 mod pair_diverges;
 mod planned_switch;
@@ -51,6 +52,7 @@ mod reprotection;
 mod safe_mode;
 mod top;
 mod two_hosts;
+mod verified;
 mod vm_names;
 mod web_page;
 

@@ -1,8 +1,8 @@
 //! Tests pairs whose guest cannot be replayed. `scripts/campaign preemption` runs the long version.
 
 use lockstep::testbed::pair::{Host, words};
-use support::console::Console;
-use support::linux::{UNREPLAYABLE, chain_length, compiled_image, is_software};
+use support::diverging::goes_on;
+use support::linux::{UNREPLAYABLE, compiled_image, is_software};
 use support::load::kills;
 use support::pair::{Pair, Setup};
 
@@ -17,12 +17,6 @@ fn alone(directory: &tempfile::TempDir, when: &str) -> Pair {
     pair.boots(0, true);
     pair.waits_for(0, "unprotected");
     pair
-}
-
-/// Waits for more lines, which must continue those before.
-fn goes_on(console: &Console) {
-    let before = chain_length(&console.seen().text());
-    console.sees("more lines", |seen| (chain_length(&seen.text()) > before + 3).then_some(()));
 }
 
 /// Kills the primary, which is on side 0 at first, again and again.

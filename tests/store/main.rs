@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
 mod cut_link;
+mod cut_log;
 mod early_writes;
 mod failed_switch;
 mod guest;

@@ -21,6 +21,7 @@ pub mod checker;
 pub mod computers;
 pub mod console;
 pub mod disk_pair;
+pub mod diverging;
 pub mod etcd;
 pub mod linux;
 pub mod load;

@@ -98,6 +98,7 @@ core::arch::global_asm!(
     cpuid = sym trap::cpuid,
     preempt = sym resume::preempt,
     trap = sym trap::trap,
+    modifies_memory = sym trap::modifies_memory,
     emulation = sym trap::emulation,
     scratch_mark = const arch::entry::SCRATCH_MARK,
 );

@@ -47,6 +47,36 @@ pub extern "C" fn trap(registers: &mut Registers, error: u64) {
     }
 }
 
+/// Whether this instruction reads and then writes its memory operand. Processors report its page fault as that of a
+/// write, but QEMU as that of a read.
+///
+/// # Safety
+/// The processor must just have fetched the instruction.
+pub unsafe extern "C" fn modifies_memory(mut code: *const u8) -> bool {
+    // SAFETY: no byte is read beyond the instruction's own.
+    let mut next = || unsafe {
+        code = code.add(1);
+        code.sub(1).read()
+    };
+    loop {
+        return match next() {
+            0x26 | 0x2e | 0x36 | 0x3e | 0x40..=0x4f | 0x64..=0x67 | 0xf0 | 0xf2 | 0xf3 => continue,
+            0x0f => match next() {
+                0xa4 | 0xa5 | 0xab..=0xad | 0xb0 | 0xb1 | 0xb3 | 0xbb | 0xc0 | 0xc1 => true, // shld, bts, cmpxchg, xadd
+                0xba => next() >> 3 & 7 > 4,                                                 // bts, btr, btc
+                0xc7 => next() >> 3 & 7 == 1,                                                // cmpxchg16b
+                _ => false,
+            },
+            opcode @ ..0x38 => opcode & 6 == 0,              // add to xor
+            0x80..=0x83 => next() >> 3 & 7 != 7,             // the same with a constant
+            0x86 | 0x87 | 0xc0 | 0xc1 | 0xd0..=0xd3 => true, // xchg, shifts
+            0xf6 | 0xf7 => next() >> 3 & 6 == 2,             // not, neg
+            0xfe | 0xff => next() >> 3 & 6 == 0,             // inc, dec
+            _ => false,
+        };
+    }
+}
+
 /// `entry.s` calls this for a rewritten `cpuid`.
 pub extern "C" fn cpuid(registers: &mut Registers) {
     safepoint();
@@ -102,7 +132,7 @@ fn page_fault(registers: &mut Registers, address: u64, error: u64) {
         Ok(stale) => {
             stale.flush(true);
             if intent == Intent::Execute {
-                generated::check(registers.rip, address);
+                generated::check(registers, address);
             }
             return pressure::relieve();
         }
@@ -139,6 +169,9 @@ fn handle(registers: &mut Registers, error: u64) {
     {
         copy
     } else if matches!(vector, INVALID_OPCODE | GENERAL_PROTECTION) && (emulate(registers) || compute_x87(registers)) {
+        registers.rip
+    } else if vector == INVALID_OPCODE && memory::user::get(registers.rip) == Ok(emulate::REPLACED_FXSAVE) {
+        emulate::fxsave(registers).unwrap_or_else(|address| page_fault(registers, address, WRITE));
         registers.rip
     } else {
         let again = stubs::leave(registers);

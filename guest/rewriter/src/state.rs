@@ -24,11 +24,18 @@ pub enum Save {
 type Words = (&'static [u8], u16);
 const POINTERS: Words = (&[6, 8, 10, 12, 14, 16, 18, 20, 22], 0);
 const MXCSR_MASK: Words = (&[30], 0);
+/// The rest of the 16 bytes of each x87 register, which not all write. In halves, so that a short jump passes each.
+const PADDING: [Words; 2] = [
+    (&[42, 44, 46, 58, 60, 62, 74, 76, 78, 90, 92, 94], 0),
+    (&[106, 108, 110, 122, 124, 126, 138, 140, 142, 154, 156, 158], 0),
+];
+/// Those of `fxsave`, each with the components for which `xsave` has them.
+const LEGACY: [(u8, &[Words]); 2] = [(1, &[POINTERS, PADDING[0], PADDING[1]]), (6, &[MXCSR_MASK])];
 const ENVIRONMENT: [Words; 2] = [(&[12, 14, 16, 18, 20, 22, 24], 0), (&[2, 6, 10, 26], 0xffff)];
 
 /// The code that sets these words in the area at `rcx`.
 fn stores((offsets, value): Words, segment: Option<u8>) -> Vec<u8> {
-    let store = |&offset| segment.into_iter().chain([0x66, 0xc7, 0x41, offset]).chain(value.to_le_bytes());
+    let store = |&offset| segment.into_iter().chain([0x66, 0xc7, 0x81, offset, 0, 0, 0]).chain(value.to_le_bytes());
     offsets.iter().flat_map(store).collect()
 }
 
@@ -115,15 +122,18 @@ impl Stubs {
             Save::Components => {
                 let mark = [0x08, 0x91, 0, 2, 0, 0]; // or [rcx + 512], dl
                 let mut code = Vec::from_iter(segment.into_iter().chain(mark));
-                for (components, words) in [(1, POINTERS), (6, MXCSR_MASK)] {
-                    let stores = stores(words, segment);
-                    code.extend([0xf6, 0xc2, components, 0x74, stores.len() as u8]); // test dl, components; jz past them
-                    code.extend(stores);
+                for (components, words) in LEGACY {
+                    code.extend([0xf6, 0xc2, components]); // test dl, components
+                    for stores in words.iter().map(|&words| stores(words, segment)) {
+                        code.extend([0x74, stores.len() as u8].into_iter().chain(stores)); // jz past them
+                    }
                 }
                 self.keeping_flags(code);
             }
             Save::Restore => {}
-            Save::Legacy => self.code.extend([POINTERS, MXCSR_MASK].map(|words| stores(words, segment)).concat()),
+            Save::Legacy => {
+                self.code.extend(LEGACY.iter().flat_map(|it| it.1).flat_map(|&words| stores(words, segment)))
+            }
             Save::Environment => self.code.extend(ENVIRONMENT.map(|words| stores(words, segment)).concat()),
         }
         borrowed.for_each(|(register, word)| self.load(register, word));

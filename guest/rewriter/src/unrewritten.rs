@@ -17,6 +17,12 @@ pub fn may_have(code: &[u8]) -> Option<&'static str> {
     })
 }
 
+/// The same for `cpuid`.
+#[doc(hidden)]
+pub fn may_have_cpuid(code: &[u8]) -> bool {
+    code.windows(2).any(|bytes| bytes == [0x0f, 0xa2])
+}
+
 fn decode(code: &[u8], at: usize) -> impl Iterator<Item = Instruction> {
     Decoder::with_ip(64, &code[at..], at as u64, DecoderOptions::NONE).into_iter()
 }
@@ -66,7 +72,7 @@ pub fn reaches(code: &[u8], entry: usize) -> Option<&'static str> {
 /// The same for `cpuid`.
 #[doc(hidden)]
 pub fn reaches_cpuid(code: &[u8], entry: usize) -> bool {
-    code.windows(2).any(|bytes| bytes == [0x0f, 0xa2])
+    may_have_cpuid(code)
         && reached(code, entry, false).any(|instruction| Trapped::of(&instruction) == Some(Trapped::Cpuid))
 }
 

@@ -436,6 +436,7 @@ impl Agent {
             return;
         }
         self.times.look(boot_clock_ns(), &view);
+        self.ask_for_needs(&view).await;
         let acts = decide(&view, self.me(), &self.times);
         let mut reservations: BTreeMap<String, i32> = view.reservations.clone();
         for act in acts {

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use lockstep_hypervisor::control::request;
 use lockstep_store::catalogue::Known;
 use lockstep_store::link;
 use lockstep_transport::features::Feature;
@@ -18,12 +19,12 @@ use super::run::Agent;
 use crate::files::Directory;
 use crate::launch_settings::{Handover, Start};
 use crate::local_system::supervisor::is_own_program_installed;
-use crate::scheduling::processors::{all_know_any_cpu, are_mixed, needs_any_cpu, shared_cpu};
+use crate::scheduling::processors::{all_know_any_cpu, are_mixed, boot_cpu, needs_any_cpu};
 use crate::spec::{Card, LinkKind, Spec};
 use crate::state::View;
 
-/// How long a boot waits for the features of the storage nodes.
-const NODE_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a storage node or a replica may take to say what it can do.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Agent {
     /// Starts a replica of a VM for the placement with this number and `boot` value.
@@ -89,10 +90,21 @@ impl Agent {
             view.hosts.get(self.me()).and_then(|host| host.record.as_ref()).unwrap_or(&self.settings.host),
             is_own_program_installed(),
         );
+        let may_have_run_elsewhere = || match self.times.last_runner(vm) {
+            Some(kind) => !kind.matches(host),
+            None => {
+                self.members().is_some_and(|hosts| hosts > view.hosts.values().filter(|it| it.record.is_some()).count())
+            }
+        };
+        if is_own_program
+            && (are_mixed(view, spec, host) || matches!(origin, Origin::Log { .. }) && may_have_run_elsewhere())
+        {
+            add(&["--mixed-hosts"]);
+        }
         let start = match origin {
             Origin::Boot { after } => {
                 // A VM that has outlived all other hosts does not wait for a backup.
-                if spec.backups == 0 || (*after > 0 && self.is_only_host()) {
+                if spec.backups == 0 || (*after > 0 && self.members() == Some(1)) {
                     add(&["--start-alone"]);
                 }
                 let is_known = is_own_program && all_know_any_cpu(view, spec, host);
@@ -100,14 +112,10 @@ impl Agent {
                 {
                     add(&["--any-cpu"]);
                 }
-                Start::Boot { shared: shared_cpu(view, spec, host) }
+                Start::Boot { shared: boot_cpu(view, vm, spec, host) }
             }
             Origin::Primary { .. } => Start::Backup,
             Origin::Log { .. } => {
-                let was_elsewhere = self.times.last_runner(vm).is_some_and(|kind| !kind.matches(host));
-                if is_own_program && (was_elsewhere || are_mixed(view, spec, host)) {
-                    add(&["--mixed-hosts"]);
-                }
                 if spec.guest.as_ref().is_some_and(|guest| guest.program().is_ok_and(|it| it.verifies_outputs)) {
                     add(&["--verify-outputs"]);
                 }
@@ -123,17 +131,27 @@ impl Agent {
         Ok((Order { vm: vm.into(), number, boot, primary, tap, arguments, arbiter, user }, launch))
     }
 
+    /// Asks each replica that has begun to run a VM here what its guest needs of other hosts.
+    pub(super) async fn ask_for_needs(&mut self, view: &View) {
+        for (name, runner) in view.vms.iter().filter_map(|(name, vm)| Some((name, vm.runner()?))) {
+            if runner.host == self.me() && self.times.begins_to_ask(name, runner) {
+                let answer = request::details(&runner.control, ANSWER_TIMEOUT).await.ok();
+                answer.into_iter().for_each(|(_, details)| self.times.note_needs(name, details.pair));
+            }
+        }
+    }
+
     /// Whether a storage node says that it could not replay a guest with `--any-cpu`.
     async fn has_old_node(&self) -> bool {
         let read = Known::read(lockstep_arbiter::catalogue::over(self.sessions.clone()));
-        let Ok(Ok(known)) = timeout(NODE_TIMEOUT, read).await else { return false };
+        let Ok(Ok(known)) = timeout(ANSWER_TIMEOUT, read).await else { return false };
         let questions = Vec::from_iter(
             known
                 .newest()
                 .catalogue
                 .nodes
                 .values()
-                .map(|node| timeout(NODE_TIMEOUT, link::features(node.address.clone()))),
+                .map(|node| timeout(ANSWER_TIMEOUT, link::features(node.address.clone()))),
         );
         join_all(questions)
             .await
@@ -143,10 +161,10 @@ impl Agent {
             .any(|features| !features.has(Feature::PORTABLE_GUESTS))
     }
 
-    /// Whether this is a cluster with a roster, which lists no other host.
-    fn is_only_host(&self) -> bool {
+    /// The number of hosts in the cluster's roster, if it has one.
+    fn members(&self) -> Option<usize> {
         let roster = roster::known().filter(|_| self.settings.arbiter.is_own_cluster());
-        roster.is_some_and(|roster| roster.members.values().filter(|member| member.kind == Kind::Host).count() == 1)
+        roster.map(|roster| roster.members.values().filter(|member| member.kind == Kind::Host).count())
     }
 
     /// The addresses at which a new replica listens. They use free ports of the configured range.

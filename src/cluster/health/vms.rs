@@ -16,7 +16,7 @@ use super::storage::user_of;
 use super::survival::{Dependencies, Dependency, Harm, Quorum};
 use super::{safe_mode, services, snapshots};
 use crate::records::Replica;
-use crate::scheduling::advice::advice;
+use crate::scheduling::advice::advice_with;
 use crate::scheduling::filter::{Fitting, Wanted};
 use crate::scheduling::lan;
 use crate::scheduling::times::Times;
@@ -90,10 +90,10 @@ pub(super) fn examine(
     dependencies: &mut Dependencies,
     findings: &mut Vec<Finding>,
 ) -> BTreeMap<String, VmHealth> {
-    let mut all = BTreeMap::new();
+    let (mut all, times) = (BTreeMap::new(), &Times::with_needs(seen.pairs.clone()));
     for (name, vm) in &seen.view.vms {
-        let case = Case { seen, machines, name, vm };
-        let (mut problems, mut advice) = (Vec::new(), advice(&seen.view, name));
+        let case = Case { seen, times, machines, name, vm };
+        let (mut problems, mut advice) = (Vec::new(), advice_with(&seen.view, times, name));
         match vm.runner() {
             Some(runner) => {
                 problems = case.outages(runner, &mut dependencies.stopped);
@@ -130,6 +130,7 @@ pub(super) fn examine(
 /// One VM, and all that was observed.
 struct Case<'a> {
     seen: &'a Observation,
+    times: &'a Times,
     machines: &'a Machines<'a>,
     name: &'a String,
     vm: &'a Vm,
@@ -260,12 +261,9 @@ impl Case<'_> {
             return Vec::new();
         }
         let (view, wanted) = (&*self.seen.view, Wanted { vm: self.name, spec, other: None });
-        let fitting = Fitting { view, times: &Times::default() };
+        let fitting = Fitting { view, times: self.times };
         let fits = |host: &&String| self.machines.takes_vms(host) && fitting.fits(&wanted, host).is_ok();
-        // The agents do not know whether the guest runs on any processor.
-        let any_cpu = self.seen.pairs.get(self.name).is_some_and(|pair| pair.any_cpu);
-        let can_run = |host: &&String| any_cpu || fitting.fits_earlier_guest(&wanted, host);
-        view.hosts.keys().filter(fits).filter(can_run).cloned().collect()
+        view.hosts.keys().filter(fits).cloned().collect()
     }
 
     /// Whether the VM suffers from this harm.

@@ -9,6 +9,7 @@ use lockstep_replication::ReleaseOn;
 use super::filter::{Fitting, Wanted};
 use super::times::{Times, boots, restart_pause_ns};
 use crate::records::Host;
+use crate::records::placement::Why;
 use crate::spec::Spec;
 use crate::state::{View, Vm};
 
@@ -29,6 +30,11 @@ pub(crate) fn boot_command(name: &str, spec: &Spec) -> String {
 
 /// The message about a VM; `None` if there is nothing to report.
 pub fn advice(view: &View, name: &str) -> Option<String> {
+    advice_with(view, &Times::default(), name)
+}
+
+/// The same, if `times` knows what the guests need.
+pub(crate) fn advice_with(view: &View, times: &Times, name: &str) -> Option<String> {
     let vm = view.vms.get(name)?;
     if vm.register.is_none() && vm.runner().is_some_and(|runner| runner.generation > 0) {
         return Some("its register is lost, so no failover is possible (lockstep register --help)".into());
@@ -38,8 +44,7 @@ pub fn advice(view: &View, name: &str) -> Option<String> {
     if !view.hosts.values().any(|host| host.record.is_some()) {
         return Some("no agent runs, so this VM is not managed (lockstep agent)".into());
     }
-    let times = Times::default();
-    let fitting = Fitting { view, times: &times };
+    let fitting = Fitting { view, times };
     let anew = format!("lockstep protect {name} --boot-anew");
     if let Some(placement) = placement
         && let Some(end) = &placement.ended
@@ -112,10 +117,13 @@ fn is_not_running(vm: &Vm, fitting: &Fitting, wanted: &Wanted, anew: &str) -> Op
         let what = if primary.is_some() { "be its first backup, for which it waits" } else { "boot it" };
         return Some(format!("no host can {what}: {reasons}"));
     }
+    let failed =
+        placement.filter(|it| it.restore.is_some()).and_then(|it| it.out.iter().rfind(|out| out.why == Why::Failed));
+    let failure = failed.map(|out| format!("; {} has failed: {}", out.host, out.text)).unwrap_or_default();
     let asking = vm.sides.iter().filter(|replica| replica.role == Role::Waiting);
     let asking: Vec<&String> = asking.map(|replica| &replica.host).collect();
     if !asking.is_empty() && placement.is_some_and(|placement| placement.restore.is_some()) {
-        return Some(format!("{} restores it from its log", list(asking)));
+        return Some(format!("{} restores it from its log{failure}", list(asking)));
     }
     if !asking.is_empty() {
         return Some(format!("{} has its state, and waits for the arbiter's answer", list(asking)));
@@ -130,7 +138,7 @@ fn is_not_running(vm: &Vm, fitting: &Fitting, wanted: &Wanted, anew: &str) -> Op
             Ok(_) if log.release_on == ReleaseOn::Backup => {
                 format!("lost; it is restored from its log when {hosts} are back and none of them runs it")
             }
-            Ok(_) => format!("lost with its hosts ({hosts}); another one restores it from its log"),
+            Ok(_) => format!("lost with its hosts ({hosts}); another one restores it from its log{failure}"),
         });
     }
     if wanted.spec.at_next_boot().guest.is_none() {

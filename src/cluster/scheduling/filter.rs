@@ -182,13 +182,16 @@ impl<'a> Fitting<'a> {
         runs.or_else(|| self.agent(wanted.other?))
     }
 
-    /// Whether the processor of a host also fits a guest that was booted without `--any-cpu`.
-    pub(crate) fn fits_earlier_guest(&self, wanted: &Wanted, host: &str) -> bool {
-        self.agent(host).is_some_and(|agent| self.check_processor(wanted, agent).is_ok())
-    }
-
     fn check_processor(&self, wanted: &Wanted, agent: &Host) -> Result<(), PlacementError> {
         let (first, is_tolerant) = (self.first(wanted), wanted.spec.allow_other_cpu);
+        let any_cpu = self.times.needs(wanted.vm).map(|needs| needs.any_cpu);
+        if any_cpu == Some(true) {
+            return features::check(agent, &[Feature::ANY_CPU])
+                .map_err(|lack| PlacementError::Out { why: lack.to_string() });
+        }
+        if any_cpu.is_none() && can_mix(wanted.spec, [first.unwrap_or(agent), agent]) {
+            return Ok(());
+        }
         if let Some(here) = self.cpu(wanted).filter(|here| !cpus_match(here, &agent.cpu, is_tolerant)) {
             return Err(PlacementError::Cpu { there: agent.cpu.clone(), here: here.into() });
         }
@@ -199,12 +202,15 @@ impl<'a> Fitting<'a> {
         Err(PlacementError::Out { why })
     }
 
-    /// The kind of host that has written the log from which a VM is to be restored.
-    fn writer(&self, wanted: &Wanted) -> Option<Kind> {
+    /// What speaks against a restore on this host, if one is due: its failures at that, and another kind of processor than
+    /// the one that wrote the log.
+    fn doubts(&self, wanted: &Wanted, agent: &Host) -> Option<(u32, bool)> {
         let vm = self.view.vms.get(wanted.vm).filter(|vm| wanted.other.is_none() && vm.runner().is_none())?;
         let (claim, placement) = (vm.register.as_ref()?, &vm.placement.as_ref()?.is);
         wanted.spec.log.as_ref().filter(|_| placement.boot != Some(claim.generation))?;
-        self.times.last_runner(wanted.vm).cloned().or_else(|| self.agent(&claim.host_name).map(Kind::of))
+        let failed = placement.out(&agent.name).filter(|out| out.why == Why::Failed && placement.restore.is_some());
+        let writer = self.times.last_runner(wanted.vm).cloned().or_else(|| self.agent(&claim.host_name).map(Kind::of));
+        Some((failed.map_or(0, |out| out.times), writer.is_some_and(|writer| !writer.matches(agent))))
     }
 
     /// Checks whether a host is suitable for a replica of a VM.
@@ -221,10 +227,15 @@ impl<'a> Fitting<'a> {
         if free_mib < wanted_mib {
             return Err(PlacementError::Capacity { free_mib, capacity_mib, wanted_mib });
         }
-        if !can_mix(wanted.spec, [self.first(wanted).unwrap_or(agent), agent]) {
-            self.check_processor(wanted, agent)?;
-        }
-        if let Some(needed) = wanted.spec.guest.as_ref().and_then(|guest| guest.cpu.as_ref()?.parse().ok())
+        self.check_processor(wanted, agent)?;
+        let running = self.times.needs(wanted.vm).and_then(|needs| needs.instruction_sets.as_ref());
+        if let Some(needed) = wanted
+            .spec
+            .guest
+            .as_ref()
+            .and_then(|guest| guest.cpu.as_ref())
+            .or(running.filter(|_| instruction_sets(agent).is_some()))
+            .and_then(|cpu| cpu.parse().ok())
             && !instruction_sets(agent).is_some_and(|offered| offered.covers(needed))
         {
             return Err(PlacementError::InstructionSets { needed: needed.to_string() });
@@ -304,7 +315,7 @@ impl<'a> Fitting<'a> {
             return Ok(named.into());
         }
         let mut reasons = PlacementErrors::default();
-        let (mut fitting, writer) = (Vec::new(), self.writer(wanted));
+        let mut fitting = Vec::new();
         for (host, known) in &self.view.hosts {
             let Some(agent) = &known.record else { continue };
             match self.fits(wanted, host) {
@@ -314,7 +325,7 @@ impl<'a> Fitting<'a> {
                     let is_sick = agent.labels.contains_key(sick_disk::LABEL);
                     let has_equal_partner = self.has_equal_partner(wanted, host, agent);
                     fitting.push((
-                        writer.as_ref().is_some_and(|writer| !writer.matches(agent)),
+                        self.doubts(wanted, agent),
                         has_equal_partner.is_none(),
                         cut_off,
                         is_sick,

@@ -75,12 +75,23 @@ pub fn shared_cpu(view: &View, spec: &Spec, first: &Host) -> Option<Cpu> {
     agents.try_fold(Cpu::HIGHEST, |shared, agent| Some(shared.shared_with(instruction_sets(agent)?)))
 }
 
+fn chosen_backup<'a>(view: &'a View, vm: &str) -> Option<&'a Host> {
+    view.hosts.get(view.vms.get(vm)?.placement.as_ref()?.is.backup.as_ref()?)?.record.as_ref()
+}
+
+/// [`shared_cpu`], but never more than the chosen backup has.
+pub(crate) fn boot_cpu(view: &View, vm: &str, spec: &Spec, first: &Host) -> Option<Cpu> {
+    Some(
+        shared_cpu(view, spec, first)?
+            .shared_with(chosen_backup(view, vm).and_then(instruction_sets).unwrap_or(Cpu::HIGHEST)),
+    )
+}
+
 /// Whether the backup that was chosen for a VM can follow `first` only with `--any-cpu`.
 pub(crate) fn needs_any_cpu(view: &View, vm: &str, spec: &Spec, first: &Host) -> bool {
-    let backup = || view.hosts.get(view.vms.get(vm)?.placement.as_ref()?.is.backup.as_ref()?)?.record.as_ref();
     let is_trusted =
         |it: &Host| Kind::of(first).matches(it) || spec.allow_other_cpu && cpus_match(&first.cpu, &it.cpu, true);
-    backup().is_some_and(|backup| can_mix(spec, [first, backup]) && !is_trusted(backup))
+    chosen_backup(view, vm).is_some_and(|backup| can_mix(spec, [first, backup]) && !is_trusted(backup))
 }
 
 /// Whether `--any-cpu` keeps no host from running a VM that boots on `first`.
@@ -97,6 +108,7 @@ pub(crate) fn are_mixed(view: &View, spec: &Spec, host: &Host) -> bool {
 #[cfg(test)]
 mod tests {
     use lockstep_arbiter::Claim;
+    use lockstep_hypervisor::status::details::PairStatus;
 
     use super::*;
     use crate::scheduling::filter::{Fitting, Wanted};
@@ -134,10 +146,24 @@ mod tests {
     }
 
     #[test]
+    fn a_running_guest_gets_only_hosts_that_can_follow_it() {
+        let (view, spec) = (cluster(&["a", "a-old", "b"]), Spec::default());
+        for (any_cpu, cpu, expected) in
+            [(false, "x86-64", Some("a-old")), (true, "x86-64", Some("b")), (true, "x86-64-v3", None)]
+        {
+            let needs = PairStatus { any_cpu, instruction_sets: Some(cpu.into()), ..PairStatus::default() };
+            let fitting = Fitting { view: &view, times: &Times::with_needs([("vm".into(), needs)].into()) };
+            let chosen = fitting.choose(&Wanted { vm: "vm", spec: &spec, other: Some("a") }, Some("b"));
+            assert_eq!(chosen.ok().as_deref(), expected);
+        }
+    }
+
+    #[test]
     fn a_restore_prefers_the_processor_that_wrote_the_log() {
         let mut view = cluster(&["b", "a1", "a2"]);
         let claim = Claim { generation: 2, host: 1, host_name: "b".into(), shared_with: None, control: None };
-        view.vms.insert("vm".into(), Vm { register: Some(claim), placement: Some(Default::default()), ..Vm::default() });
+        view.vms
+            .insert("vm".into(), Vm { register: Some(claim), placement: Some(Default::default()), ..Vm::default() });
         assert_eq!(choose(&view, &logged(ReleaseOn::Both), None).unwrap(), "b");
         assert_eq!(choose(&view, &Spec::default(), None).unwrap(), "a2");
     }

@@ -463,6 +463,11 @@ impl<'a> Case<'a> {
     fn it_is_to_be_restored(&mut self, held: u64) {
         // An earlier restored one may have been lost before anybody noted that it ran.
         if self.next.restore != Some(held) {
+            // A restore wins its generation before it replays, so it may also have failed.
+            let restorer = self.before.restore.and(self.before.primary.clone());
+            if let Some((text, host)) = restorer.and_then(|host| Some((self.failure(&host)?, host))) {
+                self.leave_out(&host, Why::Failed, text);
+            }
             (self.next.primary, self.next.backup) = (None, None);
             (self.next.protected, self.next.leaving, self.next.asked) = (false, None, false);
             self.give_up_wish("all its hosts were lost".into());

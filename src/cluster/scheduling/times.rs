@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use lockstep_hypervisor::status::Role;
+use lockstep_hypervisor::status::details::PairStatus;
 use lockstep_machine::stock::MAX_FILE_BYTES;
 use lockstep_replication::phase::Phase;
 
@@ -109,6 +110,9 @@ pub struct Times {
     generations: BTreeMap<String, u64>,
     /// The kind of host that has run each VM last. Its record is gone when a restore needs it.
     runners: BTreeMap<String, Kind>,
+    /// What running guests need of their hosts, as far as their replicas were asked, and in which generation that was.
+    needs: BTreeMap<String, PairStatus>,
+    asked: BTreeMap<String, u64>,
     cut_off: BTreeMap<String, u64>,
     /// Hosts whose disks hang or fail, and those whose disks have no fault.
     broken_disks: BTreeMap<String, u64>,
@@ -217,6 +221,10 @@ impl Times {
         let generations: BTreeMap<_, _> = view.vms.iter().map(|(name, vm)| (name.clone(), vm.generation())).collect();
         self.lost.retain(|vm, _| self.generations.get(vm) == generations.get(vm));
         self.generations = generations;
+        self.asked.retain(|vm, generation| {
+            view.vms.get(vm).and_then(Vm::runner).is_some_and(|it| it.generation == *generation)
+        });
+        self.needs.retain(|vm, _| self.asked.contains_key(vm));
         self.runners.retain(|vm, _| view.vms.contains_key(vm));
         self.runners.extend(
             view.vms.iter().filter_map(|(name, vm)| Some((name.clone(), Kind::of(agent(&vm.runner()?.host)?)))),
@@ -244,6 +252,24 @@ impl Times {
     /// Updates the times of the replicas on this host that are to leave.
     pub fn look_at_leaving(&mut self, leaving: impl IntoIterator<Item = (String, u32)>) {
         self.leaving = kept(&self.leaving, leaving.into_iter().collect(), self.now_ns);
+    }
+
+    /// No times, but these answers of the replicas.
+    pub(crate) fn with_needs(needs: BTreeMap<String, PairStatus>) -> Self {
+        Times { needs, ..Times::default() }
+    }
+
+    /// True once in each generation, so that a hung replica delays only one decision.
+    pub(crate) fn begins_to_ask(&mut self, vm: &str, runner: &Replica) -> bool {
+        self.asked.insert(vm.into(), runner.generation).is_none()
+    }
+
+    pub(crate) fn note_needs(&mut self, vm: &str, needs: PairStatus) {
+        self.needs.insert(vm.into(), needs);
+    }
+
+    pub(super) fn needs(&self, vm: &str) -> Option<&PairStatus> {
+        self.needs.get(vm)
     }
 
     pub(crate) fn last_runner(&self, vm: &str) -> Option<&Kind> {

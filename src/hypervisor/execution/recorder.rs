@@ -43,6 +43,11 @@ pub trait Log {
     /// The last entry has a flush of early writes, for which later outputs wait.
     #[doc(hidden)]
     fn flushed(&mut self) {}
+    /// Whether something waits for any next entry. Asked while the guest does not run.
+    #[doc(hidden)]
+    fn wants_entry(&mut self) -> bool {
+        false
+    }
     /// The guest has ended. Only completions of its writes and the end itself follow.
     #[doc(hidden)]
     fn ends(&mut self) {}
@@ -296,6 +301,9 @@ impl<L: Log> Recorder<L> {
                     Control::Reset | Control::Switch | Control::PowerButton => {}
                 }
                 return Ok(Some(Event::Control(control)));
+            }
+            if (due.paused || self.has_written) && self.log.wants_entry() {
+                return Ok(Some(Event::Digest));
             }
             if due.paused {
                 self.events.wait(false, false);

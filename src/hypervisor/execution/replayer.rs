@@ -86,12 +86,23 @@ pub struct Replayer<S> {
     health: Option<Health>,
     /// The entry of the last part of a preemption.
     last_part: u64,
+    /// The disk has failed in the middle of an entry, so the guest cannot go on from here.
+    has_disk_failed: bool,
 }
 
 impl<S: Source> Replayer<S> {
     /// Replays `source`, and shows the guest's outputs to `backends`.
     pub fn new(source: S, backends: Backends) -> Self {
-        Replayer { source, backends, tally: Tally::default(), ticks_ns: 0, capturing: None, health: None, last_part: 0 }
+        Replayer {
+            source,
+            backends,
+            tally: Tally::default(),
+            ticks_ns: 0,
+            capturing: None,
+            health: None,
+            last_part: 0,
+            has_disk_failed: false,
+        }
     }
 
     /// Sets the last clock value that the guest has read, for a machine that has run before.
@@ -119,6 +130,11 @@ impl<S: Source> Replayer<S> {
     /// The source of the entries.
     pub fn source_mut(&mut self) -> &mut S {
         &mut self.source
+    }
+
+    /// See [`Source::on_divergence`].
+    pub(super) fn on_divergence(&mut self, divergence: Box<Divergence>) -> Halt {
+        if self.has_disk_failed { Halt::Diverged(divergence) } else { self.source.on_divergence(divergence) }
     }
 
     /// The log has this value of the guest's clock.
@@ -194,6 +210,7 @@ impl<S: Source> Replayer<S> {
     ) -> Result<Completions, Halt> {
         self.backends.disk.replayed_completed(number, &mut completions).map_err(|error| match error {
             DiskReplayError::OtherBytes(_) | DiskReplayError::NoSuchRequest(_) => {
+                self.has_disk_failed = true;
                 let difference = Difference::Kind { logged: error.to_string(), found: "the disk's own answer".into() };
                 Halt::Diverged(Box::new(Divergence { entry: number, at, difference }))
             }

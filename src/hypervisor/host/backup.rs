@@ -294,7 +294,11 @@ impl<'a> Driver<'a> {
                 self.take_over_ended();
                 Ok(())
             }
-            Err(Halt::Diverged(divergence)) => self.on_divergence(divergence),
+            Err(Halt::Diverged(divergence)) => {
+                // The machine has ended, so this host cannot take over.
+                self.protocol.set_pairing(Pairing::Equal);
+                self.on_divergence(divergence)
+            }
             Err(halt) => Err(halt.into()),
         }
     }

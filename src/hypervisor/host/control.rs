@@ -114,7 +114,7 @@ impl Summary {
 pub struct ProcessorSettings {
     /// Even an equal backup must reproduce each output before it leaves.
     pub verifies_outputs: bool,
-    /// Another kind may have written the log that this host restores.
+    /// Another kind may have written the machine log, or may restore it.
     pub may_differ: bool,
 }
 
@@ -288,6 +288,12 @@ impl HostControl {
         self.report(Event { what: What::PeerLost, peer, reason: Some(cause), ..Event::default() });
     }
 
+    /// Reports that this host has diverged, and takes over all the same.
+    pub(super) fn report_own_divergence(&self, cause: String) {
+        let host = self.status.lock().unwrap_or_else(PoisonError::into_inner).host.clone();
+        self.report(Event { what: What::PeerLost, peer: Some(host), reason: Some(cause), ..Event::default() });
+    }
+
     /// Reports an event that happens now, on this host.
     fn report(&self, event: Event) {
         let status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
@@ -452,7 +458,7 @@ impl ControlHandler for HostControl {
     }
 
     fn pair_status(&self) -> PairStatus {
-        *self.pair_status.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pair_status.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     fn address(&self) -> Option<std::net::Ipv4Addr> {

@@ -53,6 +53,7 @@ struct State {
     /// The log is closed, and the machine has to stop.
     closed: bool,
     has_guest_ended: bool,
+    wants_entry: bool,
     /// The vCPU thread waits for room.
     waits: bool,
     /// See [`Outgoing::set_resting`].
@@ -138,6 +139,11 @@ impl Outgoing {
     /// The number of the next entry.
     pub fn next(&self) -> u64 {
         self.state().next
+    }
+
+    /// Asks for an entry, even from a guest that waits until its output leaves.
+    pub(super) fn request_entry(&self) {
+        self.state().wants_entry = true;
     }
 
     /// Whether the guest has ended, even if it still waits for its disk.
@@ -318,6 +324,10 @@ impl Log for OutgoingLog {
 
     fn flushed(&mut self) {
         self.0.change_gathered(Gathered::on_flush);
+    }
+
+    fn wants_entry(&mut self) -> bool {
+        std::mem::take(&mut self.0.state().wants_entry)
     }
 
     fn ends(&mut self) {

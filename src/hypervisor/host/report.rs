@@ -55,7 +55,8 @@ fn common<'a>(host: &mut HostState, replica: &'a ReplicaCommon, counts: bool) ->
     let is_safe = cause.is_some();
     host.control.set_safe_mode_cause(cause);
     let verifies_outputs = replica.is_verified() && replica.peer.is_some() && host.connection.is_some();
-    host.control.set_pair_status(PairStatus { any_cpu: host.terms.takes_any_cpu, verifies_outputs });
+    let instruction_sets = host.guest_cpu.map(|cpu| cpu.to_string());
+    host.control.set_pair_status(PairStatus { instruction_sets, any_cpu: host.terms.takes_any_cpu, verifies_outputs });
     let log_kinds =
         logged.map(|totals| kinds(totals, host.kind_rates.per_second(&totals), is_safe)).unwrap_or_default();
     let machine_log = host.machine_log.as_ref().and_then(HostLog::status);

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_machine::machine::cpu::Cpu;
+use lockstep_machine::machine::cpuid::Description;
 use lockstep_machine::machine::divergence::Divergence;
 use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::machine::{Revision, Tracking};
@@ -78,6 +80,8 @@ pub(super) struct HostState {
     pub terms: Terms,
     /// How it works with the last one.
     pub pairing: Pairing,
+    /// The instruction sets of its last machine.
+    pub guest_cpu: Option<Cpu>,
     pub connection: Option<Connection>,
     pub guest: Option<Guest>,
     pub log_copy: Option<LogCopy>,
@@ -140,6 +144,7 @@ impl HostState {
     pub fn adopt(&mut self, boot: &Boot) -> Result<(), PairError> {
         let ignores_backup = self.machine_log.as_ref().is_some_and(|log| log.release_on() == ReleaseOn::Quorum);
         self.terms.takes_any_cpu = Revision::of(boot) >= Revision::V6 && !ignores_backup;
+        self.guest_cpu = Some(Description::of(&boot.cpuid).cpu);
         self.terms.takes_checkpoints = self.takes_checkpoints();
         if self.terms.verifies_outputs && !self.terms.takes_any_cpu { Err(PairError::CannotVerify) } else { Ok(()) }
     }

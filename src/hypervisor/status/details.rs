@@ -38,9 +38,11 @@ pub struct Details {
 
 /// How a guest gets along with other processors.
 #[doc(hidden)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PairStatus {
+    /// Its `--cpu`.
+    pub instruction_sets: Option<String>,
     /// Whether its backup may have any processor.
     pub any_cpu: bool,
     /// Whether it has a backup that reproduces each output before that leaves.

@@ -82,6 +82,12 @@ pub const MEASUREMENTS: &[Measurement] = &[
         run: cluster::speed::sqlite,
     },
     Measurement {
+        name: cluster::speed::VERIFIED,
+        about: "Redis and PostgreSQL in a pair that verifies its outputs, and in an ordinary one (only if named; needs root)",
+        by_name_only: true,
+        run: cluster::speed::verified,
+    },
+    Measurement {
         name: cluster::idle::NAME,
         about: "what that cluster uses when it is idle (only if named; needs root and postgresql)",
         by_name_only: true,

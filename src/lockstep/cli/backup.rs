@@ -136,6 +136,7 @@ fn backup(args: BackupArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
             config.listener.local_addr()?,
             control.local_addr()?
         );
+        config.control.set_processors(args.handed.processors(false));
         args.snapshots.apply(&config.control);
         run_side(config, control, Start::Backup, listing, keeping).await
     })

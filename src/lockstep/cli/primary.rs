@@ -11,7 +11,6 @@ use lockstep_cluster::spec::boot::Unkept;
 use lockstep_cluster::spec::protection::Quorum;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::disk::open::Owner;
-use lockstep_hypervisor::host::control::ProcessorSettings;
 use lockstep_hypervisor::host::exit_report::ExitReport;
 use lockstep_hypervisor::host::name_in_use::{RUNS_PATIENCE, has_it, refuse_if_it_runs};
 use lockstep_hypervisor::host::pair::Start;
@@ -207,7 +206,7 @@ fn primary(args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
                 Start::Primary(Box::new(boot))
             }
         };
-        config.control.set_processors(ProcessorSettings { verifies_outputs, may_differ: false });
+        config.control.set_processors(args.handed.processors(verifies_outputs));
         args.snapshots.apply(&config.control);
         run_side(config, control, start, listing, keeping).await
     })

@@ -11,7 +11,6 @@ use lockstep_cluster::spec::address::Address;
 use lockstep_cluster::spec::protection;
 use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::execution::captures::When;
-use lockstep_hypervisor::host::control::ProcessorSettings;
 use lockstep_hypervisor::host::exit_report::ExitReport;
 use lockstep_hypervisor::host::name_in_use::refuse_if_it_runs;
 use lockstep_hypervisor::host::pair::Start;
@@ -100,9 +99,6 @@ pub struct RestoreArgs {
     /// Let even an equal backup verify the outputs, as in `lockstep primary`
     #[arg(long, conflicts_with = "at")]
     verify_outputs: bool,
-    /// Another kind of processor may have written the log. Agents give this.
-    #[arg(long, hide = true)]
-    mixed_hosts: bool,
 }
 
 /// Runs the host of a VM that is restored.
@@ -199,8 +195,7 @@ fn restore(args: RestoreArgs, launch: Launch, keeping: Option<Keeping>) -> anyho
             config.listener.local_addr()?,
             control.local_addr()?
         );
-        let (verifies_outputs, may_differ) = (args.verify_outputs, args.mixed_hosts);
-        config.control.set_processors(ProcessorSettings { verifies_outputs, may_differ });
+        config.control.set_processors(args.handed.processors(args.verify_outputs));
         args.snapshots.apply(&config.control);
         run_side(config, control, Start::MachineLog, listing, keeping).await
     })

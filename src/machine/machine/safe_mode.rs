@@ -70,9 +70,10 @@ impl SafeMode {
     }
 
     /// vCPU thread, before the guest runs: whether it does so in safe mode, if that `is_possible`.
-    /// `traps`: this host traps what the guest's kernel has found.
+    /// `traps`: this host traps what the guest's kernel has found. That is enough unless another kind of host may replay it.
     pub(super) fn decide(&self, streams: Streams, is_possible: bool, traps: bool) -> bool {
-        let is_on = is_possible && (self.is_forced() || !traps && streams.has_unchecked_code(&self.0.memory));
+        let is_on = is_possible
+            && (self.is_forced() || (!traps || self.checks_states()) && streams.has_unchecked_code(&self.0.memory));
         self.0.streams.store(streams.address(), SeqCst);
         self.0.is_on.store(is_on, SeqCst);
         is_on

@@ -360,7 +360,11 @@ impl Vcpu {
     /// which says what the hardware has tracked.
     pub fn fpu_hash(&self) -> Result<u64, KvmError> {
         let xsave = self.xsave()?;
-        let bytes: Vec<u8> = xsave.region.iter().flat_map(|word| word.to_le_bytes()).collect();
+        let mut bytes: Vec<u8> = xsave.region.iter().flat_map(|word| word.to_le_bytes()).collect();
+        if self.description.revision >= Revision::V6 {
+            // Most instructions leave the x87's condition codes undefined.
+            bytes[3] &= !0x47;
+        }
         let mut hash = Xxh3Default::new();
         hash.update(&bytes[0..5]); // control, status and tag words
         hash.update(&bytes[24..28]); // MXCSR
@@ -400,8 +404,14 @@ impl Vcpu {
     /// Sets `state` and discards the last exit. Complete its access first if its effects are needed.
     pub fn set_state(&mut self, state: &VcpuState) -> Result<(), KvmError> {
         let mut xsave = state.kvm_xsave().ok_or(KvmError::State("the FPU's state has another size"))?;
+        // A refusal could come at a takeover, and would lose the whole VM.
         if !self.layout.import(&mut xsave) {
-            return Err(KvmError::State("a program uses vector registers beyond --cpu, which this host lacks"));
+            static WARNING: std::sync::Once = std::sync::Once::new();
+            WARNING.call_once(|| {
+                tracing::warn!(
+                    "a program uses vector registers beyond --cpu that this host lacks, and will get SIGILL here"
+                )
+            });
         }
         if !guest_msrs().eq(state.msrs.iter().map(|(index, _)| *index)) {
             return Err(KvmError::State("it has other model-specific registers than guests have"));

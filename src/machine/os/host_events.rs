@@ -377,12 +377,7 @@ impl HostEvents {
     /// called, such as [`looking_for_input`](Self::looking_for_input). `period_ns` is the current period of the guest's
     /// timer.
     pub fn take_due(&self, period_ns: u64) -> Due {
-        self.guest_thread.get_or_init(GuestThread::current);
-        if self.period_ns.load(SeqCst) != period_ns {
-            self.period_ns.store(period_ns, SeqCst);
-            self.state().period_ns = period_ns;
-            self.reprogrammed.notify_all();
-        }
+self.set_period(period_ns);
         self.look_at_alarm();
         if !self.anything.load(SeqCst) {
             return Due::default();
@@ -396,6 +391,17 @@ impl HostEvents {
         }
         self.anything.store(state.due.anything() || state.paused, SeqCst);
         due
+    }
+
+    /// vCPU thread: sets the period of the guest's timer.
+    #[doc(hidden)]
+    pub fn set_period(&self, period_ns: u64) {
+        self.guest_thread.get_or_init(GuestThread::current);
+        if self.period_ns.load(SeqCst) != period_ns {
+            self.period_ns.store(period_ns, SeqCst);
+            self.state().period_ns = period_ns;
+            self.reprogrammed.notify_all();
+        }
     }
 
     /// vCPU thread: pauses or resumes the machine. While it is paused, its clock and timer stand still, and it gets

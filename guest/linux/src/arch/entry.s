@@ -232,7 +232,16 @@ trap:
     push qword ptr [trap_number]
     mov rax, [trap_rax]
     save_registers
-    mov rsi, [TOP - 48]
+    cmp qword ptr [trap_number], 14
+    jne 3f
+    test byte ptr [TOP - 48], 16        // after a failed fetch, there is no instruction
+    jnz 3f
+    mov rdi, [TOP - 40]
+    call {modifies_memory}
+    add al, al
+    or [TOP - 48], al                   // before the processor's own bit for a write leaves a trace
+    mov rdi, rsp
+3:  mov rsi, [TOP - 48]
     call {trap}
     jmp return_to_program
 

@@ -15,7 +15,9 @@ use crate::arch::cpu;
 /// Places in the layout of FXSAVE and XSAVE.
 const LAST_INSTRUCTION: Range<usize> = 6..24;
 const MXCSR: Range<usize> = 24..28;
-const MXCSR_MASK: Range<usize> = 28..32;
+pub const MXCSR_MASK: Range<usize> = 28..32;
+/// Sixteen bytes for each of the x87's registers, which have ten.
+const X87: Range<usize> = 32..160;
 /// The XMM registers.
 pub const XMM: Range<usize> = 160..416;
 /// The bytes of FXSAVE.
@@ -162,6 +164,7 @@ fn extended(size: usize) -> [(u32, Range<usize>); 2] {
 fn normalize(bytes: &mut [u8]) {
     bytes[LAST_INSTRUCTION].fill(0);
     bytes[MXCSR_MASK].fill(0);
+    bytes[X87].chunks_exact_mut(16).for_each(|register| register[10..].fill(0));
     if bytes.len() > LEGACY_BYTES {
         let is_used = |place: Range<usize>| bytes[place].iter().fold(0, |any, byte| any | byte) != 0;
         let used =

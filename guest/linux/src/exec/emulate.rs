@@ -5,14 +5,32 @@ use lockstep_rewriter::Trapped;
 
 use crate::arch::cpu;
 use crate::arch::entry::Registers;
+use crate::arch::float::{MXCSR_MASK, XMM};
 use crate::exec::counter;
 use crate::memory::user;
+use crate::process::thread;
 use crate::random;
 
 /// Sets the registers that `cpuid` does.
 pub fn cpuid(registers: &mut Registers) {
     let [rax, rbx, rcx, rdx] = cpu::get().cpuid(registers.rax as u32, registers.rcx as u32).map(u64::from);
     (registers.rax, registers.rbx, registers.rcx, registers.rdx) = (rax, rbx, rcx, rdx);
+}
+
+/// `fxsave64 [rsp]` in generated code, with an invalid opcode in place of its prefix.
+pub const REPLACED_FXSAVE: [u8; 5] = [0x06, 0x0f, 0xae, 0x04, 0x24];
+
+/// Stores what that instruction would. If that fails, returns the address of the fault.
+pub fn fxsave(registers: &mut Registers) -> Result<(), u64> {
+    user::check(registers.rsp, 1, true).map_err(|_| registers.rsp)?;
+    let area = user::output(registers.rsp, XMM.end).map_err(|_| registers.rsp + XMM.end as u64 - 1)?;
+    let float = &thread::current().float;
+    float.save();
+    area[..XMM.start].copy_from_slice(&float.bytes()[..XMM.start]);
+    area[MXCSR_MASK].copy_from_slice(&0xffff_u32.to_le_bytes());
+    area[XMM].copy_from_slice(registers.xmm.map(u128::to_le_bytes).as_flattened());
+    registers.rip += REPLACED_FXSAVE.len() as u64;
+    Ok(())
 }
 
 /// Emulates the instruction that has caused an exception. Returns false if it is none of these.

@@ -45,7 +45,7 @@ pub enum Stale {
     Rights,
     /// The page's previous frame. The processor's own fault has removed it.
     Frame,
-    /// The previous frames of other pages.
+    /// The previous frames of other pages, or more rights.
     Neighbours,
 }
 
@@ -138,10 +138,15 @@ impl Memory {
         }
     }
 
-    /// Lets the program execute the page at `address`, for which it has just got a fault.
-    pub fn allow_execution(&self, address: u64) {
+    /// Sets whether the program can execute the page at `address` without a fault. After `false`, flush the TLB.
+    pub fn allow_execution(&self, address: u64, execute: bool) {
         let page = address & !(PAGE - 1);
-        self.map.change(page..page + PAGE, |_, old| Some(Mapping { execute: true, ..old }));
+        self.map.change(page..page + PAGE, |_, old| Some(Mapping { execute, ..old }));
+    }
+
+    /// Has a page of generated code checked again after its next change. The caller flushes the TLB.
+    pub fn watch_writes(&self, page: u64) {
+        self.map.change(page..page + PAGE, |_, old| Some(Mapping { access: old.access.min(Access::Read), ..old }));
     }
 
     /// Changes a byte of a private, anonymous page that is mapped, whatever its rights. The caller flushes the TLB.
@@ -197,12 +202,14 @@ impl Memory {
                 }
             }
         }
+        let was_checked = area.is_checked_at_fetch() && self.map.get(page).is_some_and(|old| old.execute);
         // When the other process of a `fork` has ended, the neighbours have only one user again, too.
         self.map.change(around(page, AROUND, &(start..area.end)), |at, old| {
             let new = area.mapping(at - start, old.frame);
-            Some(Mapping { execute: new.execute || old.execute, ..new })
+            // Code that was checked keeps its rights until it is written.
+            Some(if old.execute && !new.execute && !(write && at == page) { old } else { new })
         });
-        Ok(Stale::Rights)
+        Ok(if was_checked && write { Stale::Neighbours } else { Stale::Rights })
     }
 
     /// A fault costs more than a page, so this maps the neighbours too: the more, the longer the run of pages that the

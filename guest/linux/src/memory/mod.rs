@@ -76,6 +76,10 @@ pub struct Memory {
     pub locks_new: Option<bool>,
     /// It has code that cannot be replayed. This lasts as long as it, or a copy of it.
     pub unchecked: Option<Rc<dyn Any>>,
+    /// How often a page of its generated code was kept under watch after a check.
+    pub watches: u32,
+    /// Such a page, and that of its caller. The first loses its right to execute when the second runs again.
+    pub watched_call: Option<[u64; 2]>,
 }
 
 /// The current address space.
@@ -163,6 +167,8 @@ impl Memory {
             anonymous: Rc::from(*b""),
             locks_new: None,
             unchecked: None,
+            watches: 0,
+            watched_call: None,
         })
     }
 
@@ -545,6 +551,7 @@ impl Memory {
         let mut copies_left = 4 * fault::SMALL_DATA;
         let mut new = Memory::new(self.top)?;
         (new.brk, new.anonymous, new.unchecked) = (self.brk.clone(), self.anonymous.clone(), self.unchecked.clone());
+        new.watches = self.watches;
         let (mut result, mut changed) = (Ok(()), false);
         for (start, area) in self.areas().filter(|(_, area)| !area.traits.not_inherited) {
             if is_short() {

@@ -13,8 +13,8 @@ use crate::arch::entry::Registers;
 use crate::container::Container;
 use crate::errno::{Answer, ENOENT, ENOMEM, ENOTDIR, Errno};
 use crate::exec::load;
-use crate::fs::Context;
 use crate::fs::files::Open;
+use crate::fs::{Context, Dentry, TYPE, mode};
 use crate::memory::{Memory, frames, user};
 use crate::paths;
 use crate::process::thread::Thread;
@@ -136,7 +136,13 @@ pub fn search(name: &[u8], environment: &[Vec<u8>]) -> Answer<Vec<u8>> {
     let path = environment.iter().find_map(|text| text.strip_prefix(b"PATH=")).unwrap_or(USUAL);
     let from = paths::here();
     let candidates = path.split(|&byte| byte == b':').map(|directory| [directory, b"/", name].concat());
-    candidates.into_iter().find(|path| paths::find(&from, path, true).is_ok()).ok_or(ENOENT)
+    let is_program = |file: &Dentry| {
+        let mode = file.node.attributes().mode;
+        mode & TYPE == mode::REGULAR && mode & 0o111 != 0
+    };
+    // As with `execvp`, anything else counts only for the error.
+    let found = candidates.filter_map(|path| Some((paths::find(&from, &path, true).ok()?, path)));
+    found.min_by_key(|(file, _)| !is_program(file)).map(|(_, path)| path).ok_or(ENOENT)
 }
 
 /// The exit status that a shell shows for this `wait` status.

@@ -223,11 +223,14 @@ fn lock(range: Range<u64>, now: bool) -> Answer {
 }
 
 pub fn mlock(r: &mut Registers) -> Answer {
-    mlock2(&mut Registers { rdx: 0, ..*r })
+    lock_range(r.rdi, r.rsi, 0)
 }
 
 pub fn mlock2(r: &mut Registers) -> Answer {
-    let [address, bytes, flags, ..] = r.arguments();
+    lock_range(r.rdi, r.rsi, r.rdx)
+}
+
+fn lock_range(address: u64, bytes: u64, flags: u64) -> Answer {
     if flags as u32 & !MLOCK_ONFAULT != 0 {
         return Err(EINVAL);
     }

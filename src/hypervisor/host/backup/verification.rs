@@ -70,10 +70,15 @@ impl Driver<'_> {
             return Ok(entries);
         }
         tracing::warn!(entries, "cut the log: the guest goes on without its last entries");
-        self.host.divergence = None;
+        if self.host.divergence.take().is_some() {
+            let suspect = self.host.guest.as_ref().and_then(|guest| guest.safe_mode.suspect());
+            self.host.control.report_own_divergence(suspect.unwrap_or_else(|| "the cause is not known".into()));
+        }
         self.host.machine_log.iter_mut().for_each(|log| log.cut(entries));
         if let Some(copy) = self.host.log_copy.take() {
-            tokio::task::spawn_blocking(move || copy.close(false));
+            tokio::task::spawn_blocking(move || {
+                copy.close(true).map(|log| note!("the copy of the log ends here: lockstep replay {}", log.display()))
+            });
         }
         Ok(entries + 1)
     }

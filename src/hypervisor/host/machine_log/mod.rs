@@ -478,7 +478,11 @@ where
 
 /// An empty file for a snapshot on its way to or from the nodes.
 fn snapshot_file() -> std::io::Result<NamedTempFile> {
-    lockstep_image::scratch::create(&std::env::temp_dir(), ".lockstep-snapshot-")
+    let directory = std::env::temp_dir();
+    // With the file's random name, each attempt would seem to have a new problem.
+    lockstep_image::scratch::create(&directory, ".lockstep-snapshot-").map_err(|error| {
+        std::io::Error::new(error.kind(), format!("cannot create a file in {}: {}", directory.display(), error.kind()))
+    })
 }
 
 /// Writes the snapshot of a machine that has not started.

@@ -54,7 +54,7 @@ impl Read for Entries {
 #[doc(hidden)]
 pub async fn has_entry(access: &LogAccess, first: u64) -> Result<bool, MachineLogError> {
     let mut reader = access.read(Token::default(), &access.configuration().await?, first, u64::MAX);
-    Ok(reader.next_now().await?.is_some_and(|batch| batch.bytes != CUT))
+    Ok(reader.next_now().await?.is_some())
 }
 
 /// Opens the log from `snapshot` on, and copies the snapshot to `path`. The log ends when no node has more, or after

@@ -11,6 +11,7 @@ use crate::testbed::cluster::Cluster;
 pub const NAME: &str = "cluster";
 pub const SLOW_DISK: &str = "cluster-slow-disk";
 pub const SQLITE: &str = "cluster-sqlite";
+pub const VERIFIED: &str = "cluster-verified";
 
 /// One sample: transactions a second, and what each of them uses.
 type Sample = (f64, Usage);
@@ -37,8 +38,8 @@ impl Samples {
     }
 }
 
-/// The servers that are compared: native, a guest alone, the cluster, and the cluster without a log.
-struct Candidates([Server; 4]);
+/// The servers that are compared. Four are: native, a guest alone, the cluster, and the cluster without a log.
+struct Candidates<const N: usize = 4>([Server; N]);
 
 impl Candidates {
     fn start(bench: &Bench, cluster: &Cluster, service: Service, port: u16) -> anyhow::Result<Self> {
@@ -51,11 +52,13 @@ impl Candidates {
             Server::protected(cluster, service, &image, port + 3, "--log-quorum none")?.fill(cluster)?,
         ]))
     }
+}
 
+impl<const N: usize> Candidates<N> {
     /// Measures them in turn, several times. A server's first load only warms it up.
-    fn measure(&self, bench: &Bench, cluster: &Cluster, load: Load) -> anyhow::Result<[Samples; 4]> {
+    fn measure(&self, bench: &Bench, cluster: &Cluster, load: Load) -> anyhow::Result<[Samples; N]> {
         let (times, seconds) = if load.clients == 1 { (bench.size(1, 3), 3) } else { bench.size((3, 3), (5, 5)) };
-        let mut all = <[Samples; 4]>::default();
+        let mut all = [(); N].map(|()| Samples::default());
         for time in 0..=times {
             bench.say(format!("{NAME}: {load}, {time} of {times}"));
             for (server, samples) in self.0.iter().zip(&mut all) {
@@ -177,6 +180,26 @@ pub fn sqlite(bench: &Bench) -> anyhow::Result<Vec<Row>> {
                 .note(rates(&all)),
             Row::new(SQLITE, "  the same without a log", unlogged / native, ""),
         ]);
+    }
+    Ok(rows.into())
+}
+
+/// Compares a pair that verifies its outputs with an ordinary one.
+pub fn verified(bench: &Bench) -> anyhow::Result<Vec<Row>> {
+    let (cluster, mut rows) = (&Cluster::start()?, bench.rows());
+    for (service, port) in [(Service::Redis, 6379), (Service::Postgres, 5432)] {
+        let image = service.image(cluster)?;
+        let start = |port, options| Server::protected(cluster, service, &image, port, options)?.fill(cluster);
+        let pairs = Candidates([start(port, "")?, start(port + 1, "--verify-outputs")?]);
+        let rates = |load| pairs.measure(bench, cluster, load).map(|both| both.each_ref().map(Samples::rate));
+        for load in [Load::WRITES, Load::READS] {
+            let [ordinary, verified] = rates(load)?;
+            let row = Row::new(VERIFIED, format!("{service:?}, {load}: verified / ordinary"), verified / ordinary, "");
+            rows.push(row.target(Target::AtLeast(0.7)).note(format!("a second: {verified:.0} and {ordinary:.0}")));
+        }
+        let [ordinary, verified] = rates(Load { clients: 1, ..Load::READS })?.map(|rate| 1e3 / rate);
+        let row = Row::new(VERIFIED, "  added to a lone read", verified - ordinary, "ms");
+        rows.push(row.target(Target::AtMost(2.0)).note(format!("{verified:.2} and {ordinary:.2} ms")));
     }
     Ok(rows.into())
 }

@@ -1,7 +1,8 @@
-//! The option by which an agent hands a launch to its replica.
+//! The options by which an agent hands a launch to its replica.
 
 use anyhow::Context;
 use lockstep_cluster::launch_settings::Launch;
+use lockstep_hypervisor::host::control::ProcessorSettings;
 
 /// See the module.
 #[derive(Clone, Debug, clap::Args)]
@@ -9,9 +10,16 @@ pub(in crate::cli) struct HandedArgs {
     /// Standard input has the guest, its devices and its protection, in place of their options.
     #[arg(long, hide = true, conflicts_with_all = ["root", "disk", "net", "publish"])]
     launch_on_stdin: bool,
+    /// The VM's possible hosts may have different processors.
+    #[arg(long, hide = true)]
+    mixed_hosts: bool,
 }
 
 impl HandedArgs {
+    pub fn processors(&self, verifies_outputs: bool) -> ProcessorSettings {
+        ProcessorSettings { verifies_outputs, may_differ: self.mixed_hosts }
+    }
+
     /// The launch of the agent, or else that of the options.
     pub fn launch_or(&self, of_options: impl FnOnce() -> anyhow::Result<Launch>) -> anyhow::Result<Launch> {
         if self.launch_on_stdin { Launch::read(std::io::stdin()).context("--launch-on-stdin") } else { of_options() }

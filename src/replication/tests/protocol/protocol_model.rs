@@ -17,6 +17,8 @@
 //!
 //! The bounds are: a few entries, one and a half timeouts, one crash, one broken connection, one request given up, one
 //! transfer, one switch.
+//!
+//! In a verified pair, the backup executes each entry at any later time, or diverges there.
 
 use crate::model::actions::{Action, Ending, InjectedBug, Start};
 use crate::model::machine::Machine;
@@ -39,7 +41,7 @@ impl Model for Pair {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        vec![State::new(self.bug, self.start)]
+        vec![State::new(self.bug, self.start, self.is_verified)]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
@@ -100,7 +102,14 @@ impl Model for Pair {
             if host.park {
                 actions.push(Action::Park(side));
             }
-            if host.backup().is_some_and(|backup| *backup.state() == backup::State::GoingLive) {
+            let has_machine = host.backup().is_some_and(|backup| !matches!(backup.state(), backup::State::Stopped(_)));
+            if self.is_verified
+                && has_machine
+                && host.diverged_at.is_none()
+                && host.common().executed < host.common().entries
+            {
+                actions.extend([Action::Execute(side), Action::Diverge(side)]);
+            } else if host.backup().is_some_and(|backup| *backup.state() == backup::State::GoingLive) {
                 actions.push(Action::WentLive(side));
             }
         }
@@ -158,14 +167,26 @@ impl Model for Pair {
             Property::always("the register never goes back", |_, state: &State| {
                 state.register_before.0 < state.register.0 || state.register.0 == 0
             }),
-            Property::sometimes("a question is given up, asked again, and won", |_, state: &State| {
-                state.give_ups > 0
-                    && state.register.0 > 1
-                    && state.hosts.iter().any(|host| host.primary().is_some() && host.lives_alone())
-            }),
-            Property::sometimes("a claim that was given up is set all the same", |_, state: &State| state.won_late),
-            Property::sometimes("a claim that was given up comes too late", |_, state: &State| state.came_too_late),
         ];
+        if self.give_ups > 0 {
+            properties.extend([
+                Property::sometimes("a question is given up, asked again, and won", |_, state: &State| {
+                    state.give_ups > 0
+                        && state.register.0 > 1
+                        && state.hosts.iter().any(|host| host.primary().is_some() && host.lives_alone())
+                }),
+                Property::sometimes("a claim that was given up is set all the same", |_, state: &State| state.won_late),
+                Property::sometimes("a claim that was given up comes too late", |_, state: &State| state.came_too_late),
+            ]);
+        }
+        if self.is_verified {
+            properties.extend([
+                Property::always(STAYS, |_, state: &State| !state.deserted),
+                Property::sometimes("a backup goes on where it has diverged", |_, state: &State| {
+                    state.hosts[1].diverged_at.is_some() && state.seen.contains(&B)
+                }),
+            ]);
+        }
         match self.start {
             Start::Boot => properties.extend([
                 Property::sometimes("released outputs wait for a lease that has lapsed", |_, state: &State| {
@@ -212,11 +233,15 @@ impl Model for Pair {
 }
 
 fn check(start: Start, steps: u64) {
+    check_model(Pair { bug: InjectedBug::Nothing, start, is_verified: false, steps, give_ups: ONCE });
+}
+
+fn check_model(model @ Pair { start, steps, give_ups, .. }: Pair) {
     // `LOCKSTEP_STEPS=3` and `LOCKSTEP_GIVE_UPS=2` give long runs.
     let from = |name: &str| std::env::var(name).ok().map(|number| number.parse::<u8>().expect("a number"));
     let (steps, give_ups) =
-        (from("LOCKSTEP_STEPS").map_or(steps, u64::from), from("LOCKSTEP_GIVE_UPS").unwrap_or(ONCE));
-    let checker = Pair { bug: InjectedBug::Nothing, start, steps, give_ups }.checker().threads(2).spawn_dfs().join();
+        (from("LOCKSTEP_STEPS").map_or(steps, u64::from), from("LOCKSTEP_GIVE_UPS").unwrap_or(give_ups));
+    let checker = Pair { steps, give_ups, ..model }.checker().threads(2).spawn_dfs().join();
     println!(
         "{start:?}: {} states, {} of them different, depth {}",
         checker.state_count(),
@@ -247,9 +272,18 @@ fn every_order_of_events_when_a_survivor_takes_a_new_backup_keeps_the_promises()
     check(Start::Survivor, 1);
 }
 
+#[test]
+fn every_order_of_events_in_a_verified_pair_keeps_the_promises() {
+    for (start, steps) in [(Start::Boot, 2), (Start::Alone, 2), (Start::Switch, 1)] {
+        check_model(Pair { bug: InjectedBug::Nothing, start, is_verified: true, steps, give_ups: 0 });
+    }
+}
+
 /// Checks that the model violates this property with the injected bug, within smaller bounds than those of `check`.
 fn finds(start: Start, bug: InjectedBug, property: &'static str) {
-    let model = Pair { bug, start, steps: if start == Start::Switch { 1 } else { 2 }, give_ups: 0 };
+    let is_verified =
+        matches!(bug, InjectedBug::AckOnReceipt | InjectedBug::AckDivergence | InjectedBug::DivergedGivesUp);
+    let model = Pair { bug, start, is_verified, steps: if start == Start::Switch { 1 } else { 2 }, give_ups: 0 };
     let checker = model.checker().threads(2).finish_when(HasDiscoveries::AllOf([property].into()));
     // This violation is a few events from the start, so a breadth-first search finds it sooner.
     if bug == InjectedBug::AckAfterSuspicion {
@@ -265,6 +299,7 @@ fn is_found(bug: InjectedBug, checker: &impl Checker<Pair>, property: &'static s
 }
 
 const ONE_GOES_ON: &str = "one of two living hosts goes on";
+const STAYS: &str = "a backup that has diverged can still take over";
 const SILENT: &str = "nothing leaves a silent primary after its survivor is live";
 const UNHELD: &str = "nothing leaves that the backup does not hold";
 
@@ -356,4 +391,20 @@ fn an_old_primary_that_takes_a_switch_for_a_loss_is_found() {
 #[test]
 fn an_old_primary_that_takes_any_loss_for_a_switch_is_found() {
     finds(Start::Switch, InjectedBug::SharedWithAnybody, "never two live");
+}
+
+#[test]
+fn acknowledging_what_was_not_reproduced_is_found() {
+    finds(Start::Boot, InjectedBug::AckOnReceipt, "no output contradicted");
+    finds(Start::Boot, InjectedBug::AckDivergence, "no output contradicted");
+}
+
+#[test]
+fn a_switch_before_all_is_reproduced_is_found() {
+    finds(Start::Switch, InjectedBug::AckOnReceipt, STAYS);
+}
+
+#[test]
+fn a_diverged_backup_that_gives_up_is_found() {
+    finds(Start::Boot, InjectedBug::DivergedGivesUp, STAYS);
 }

@@ -89,6 +89,8 @@ fn thousands_of_schedules_keep_every_promise() {
         "an output may be missing and is repeated",
         "an idle primary leaves out heartbeats",
         "a guest ends",
+        "a backup diverges",
+        "a backup goes on where it has diverged",
     ] {
         let times = facts.get(fact).copied().unwrap_or(0);
         assert!(times >= seeds / 1000, "`{fact}` in only {times} of {seeds} schedules");
@@ -237,4 +239,14 @@ fn the_checker_finds_a_successor_that_thinks_it_has_won_alone() {
 #[test]
 fn the_checker_finds_a_successor_that_lets_out_what_nobody_else_has() {
     finds(InjectedBug::SuccessorLeaks, &Broken::ReleasedUnheld);
+}
+
+#[test]
+fn the_checker_finds_each_broken_rule_of_a_verified_pair() {
+    finds(InjectedBug::AckOnReceipt, &Broken::Lost);
+    finds(InjectedBug::EndOnReceipt, &Broken::EndedUnverified);
+    finds(InjectedBug::NoCut, &Broken::LogForked);
+    finds(InjectedBug::MergeMemories, &Broken::Merged);
+    let found = |broken: &Broken| matches!(broken, Broken::NoProgress(_));
+    assert!((0..2_000).any(|seed| run(seed, InjectedBug::DivergedGivesUp, false).checker.broken.keys().any(found)));
 }

@@ -7,7 +7,7 @@ use iced_x86::{Code, Instruction, Mnemonic, Register};
 use lockstep_rewriter::scratch;
 
 /// More instructions than any addition has.
-const MAX_STEPS: usize = 64;
+const MAX_STEPS: usize = 96;
 const RAX: usize = 0;
 const RCX: usize = 1;
 const RDX: usize = 2;
@@ -192,8 +192,8 @@ impl<'a> Checker<'a> {
         // The bytes of the area that get a value which is independent of the host, and their values.
         let components = start.registers[RAX] & u64::from(COMPONENTS);
         let legacy = |components: u64| {
-            let (pointers, mask) = ((6..24).filter(|_| components & 1 != 0), (30..32).filter(|_| components & 6 != 0));
-            Vec::from_iter(pointers.chain(mask).map(|offset| (offset, 0)))
+            let x87 = (6..24).chain((32..160).filter(|at| at % 16 >= 10)).filter(|_| components & 1 != 0);
+            Vec::from_iter(x87.chain((30..32).filter(|_| components & 6 != 0)).map(|offset| (offset, 0)))
         };
         let (emulated, has_mask): (Vec<(u64, u64)>, _) = match code {
             Code::Xsave_mem | Code::Xsave64_mem => {

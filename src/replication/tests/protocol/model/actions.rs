@@ -32,6 +32,12 @@ pub enum InjectedBug {
     StaleReadBelieved,
     /// The generation of a message is not checked.
     NoFence,
+    /// The backup of a verified pair acknowledges what it has received.
+    AckOnReceipt,
+    /// It counts the entry at which it diverges as executed.
+    AckDivergence,
+    /// It stops when it diverges.
+    DivergedGivesUp,
 }
 
 /// The start state of the model.
@@ -65,6 +71,9 @@ pub enum Action {
     Connect(Side),
     Append(Side),
     WentLive(Side),
+    /// The backup of a verified pair reproduces its next entry, or fails to.
+    Execute(Side),
+    Diverge(Side),
     /// The process writes released outputs. It may have been stopped since the release.
     Write(Side),
     Switch,

@@ -56,6 +56,8 @@ pub struct Host {
     pub handed_over: bool,
     pub taken_back: bool,
     pub ended_transfer: bool,
+    /// The first entry that it has not reproduced.
+    pub diverged_at: Option<u64>,
 }
 
 impl Host {
@@ -84,6 +86,7 @@ impl Host {
             handed_over: false,
             taken_back: false,
             ended_transfer: false,
+            diverged_at: None,
         }
     }
 

@@ -38,6 +38,7 @@ impl std::ops::Not for Side {
 pub struct Pair {
     pub bug: InjectedBug,
     pub start: Start,
+    pub is_verified: bool,
     pub steps: u64,
     /// How many requests to the arbiter may be given up.
     pub give_ups: u8,

@@ -10,6 +10,7 @@ use lockstep_replication::claim::{Answer, Question};
 use lockstep_replication::common::Replica;
 use lockstep_replication::input::Input;
 use lockstep_replication::message::{Envelope, Message};
+use lockstep_replication::phase::Phase;
 use lockstep_replication::primary::{self, Primary};
 use lockstep_replication::{Identity, Settings};
 
@@ -18,6 +19,9 @@ mod driver;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct State {
     pub now: u64,
+    pub is_verified: bool,
+    /// A backup has stopped for a divergence, although its primary had not won alone.
+    pub deserted: bool,
     pub hosts: [Host; 2],
     pub guest_started: bool,
     pub switched: bool,
@@ -55,7 +59,7 @@ pub struct State {
 }
 
 impl State {
-    pub fn new(bug: InjectedBug, start: Start) -> Self {
+    pub fn new(bug: InjectedBug, start: Start, is_verified: bool) -> Self {
         let settings = Settings {
             heartbeat_ns: TIMEOUT / 2,
             timeout_ns: TIMEOUT,
@@ -66,6 +70,8 @@ impl State {
         let identity = |side| Identity::new("vm", number(side), "host", "cpu").unwrap();
         let mut state = State {
             now: 0,
+            is_verified,
+            deserted: false,
             hosts: [
                 Host::new(Machine::Primary(Primary::new(identity(A), settings))),
                 Host::new(Machine::Backup(Backup::new(identity(B), settings))),
@@ -226,8 +232,25 @@ impl State {
             Action::Append(side) => self.append(bug, side),
             Action::Write(side) => self.let_out(bug, side),
             Action::WentLive(side) => {
-                let entries = self.host(side).common().entries;
+                let host = self.host(side);
+                let entries = host.diverged_at.unwrap_or(host.common().entries);
                 self.on(bug, side, Input::WentLive { entries });
+            }
+            Action::Execute(side) => {
+                let entry = self.host(side).common().executed;
+                self.host(side).held.push(entry, !side);
+                self.on(bug, side, Input::Executed { entries: entry + 1, sent_at: 0 });
+            }
+            Action::Diverge(side) => {
+                let entry = self.host(side).common().executed;
+                self.host(side).diverged_at = Some(entry);
+                if bug == InjectedBug::AckDivergence {
+                    self.on(bug, side, Input::Executed { entries: entry + 1, sent_at: 0 });
+                }
+                let could_take_over = self.host(side).backup().is_some_and(|backup| backup.phase() != Phase::Ready);
+                self.on(bug, side, Input::Diverged { entry, text: "".into() });
+                self.deserted |=
+                    could_take_over && self.host(side).backup().is_some_and(|backup| backup.phase() == Phase::Stopped);
             }
             Action::Switch => {
                 self.switched = true;

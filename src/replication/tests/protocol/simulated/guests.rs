@@ -1,6 +1,6 @@
 //! Runs the guests on the two hosts and writes their outputs.
 
-use super::world::{A, B, MS, Own, US, World};
+use super::world::{A, B, InjectedBug, MS, Own, US, World};
 use super::{Broken, Entry, Side};
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_replication::input::Input;
@@ -33,7 +33,13 @@ impl World {
         for _ in 0..self.random.range(1, 4) {
             let (output, value) = (self.random.one_in(2), self.random.next_u64());
             let guest = &mut self.host(side).guest;
-            let entry = if output { guest.output() } else { guest.event(value) };
+            let entry = if output {
+                guest.output()
+            } else if value % 8 == 0 {
+                guest.preempt()
+            } else {
+                guest.event(value)
+            };
             outputs.extend(guest.outputs.last().filter(|_| output));
             entry.encode(bytes);
             entries += 1;
@@ -104,10 +110,19 @@ impl World {
     }
 
     fn replay(&mut self, side: Side) {
+        let had_diverged = self.host(side).has_diverged;
         for _ in 0..self.random.range(0, 12) {
-            let host = self.host(side);
+            let host = &mut self.hosts[side as usize];
             let Some(&entry) = host.log.get((host.guest.passed - host.log_base) as usize) else { break };
-            host.guest.replay(entry);
+            if self.is_verified && !self.faultless && !self.healed && self.random.one_in(150) {
+                host.guest.pages = [self.random.next_u64(); 2];
+            }
+            host.has_diverged = had_diverged || !host.guest.replay(entry, self.bug == InjectedBug::MergeMemories);
+            self.checker.expect(host.guest.pages[0] == host.guest.pages[1], Broken::Merged, self.now);
+            if host.has_diverged {
+                assert!(self.is_verified, "the simulated guest is not deterministic");
+                break;
+            }
             if let Entry::Output(content) = entry {
                 host.held.push(host.guest.passed - 1, content);
             }
@@ -121,11 +136,30 @@ impl World {
         if let Some(sent_at) = newest {
             self.on(side, Input::Executed { entries, sent_at });
         }
+        let has_diverged = self.host(side).has_diverged;
+        if has_diverged && !had_diverged {
+            self.fact("a backup diverges");
+            self.on(side, Input::Diverged { entry: entries, text: "".into() });
+        }
         match self.host(side).backup_state() {
+            Some(backup::State::GoingLive) if has_diverged => self.cut_log(side),
             Some(backup::State::GoingLive) if all => self.on(side, Input::WentLive { entries }),
             Some(backup::State::Finishing) if all => self.on(side, Input::GuestEnded),
             _ => {}
         }
+    }
+
+    /// Goes live without the rest of the log.
+    fn cut_log(&mut self, side: Side) {
+        self.fact("a backup goes on where it has diverged");
+        let host = &mut self.hosts[side as usize];
+        if self.bug != InjectedBug::NoCut {
+            self.machine_log.0.push(Entry::Event(0));
+            host.guest.passed = host.entries() + 1;
+        }
+        host.has_diverged = false;
+        let entries = host.guest.passed;
+        self.on(side, Input::WentLive { entries });
     }
 
     /// Schedules the writing of released outputs, mostly at once.

@@ -9,7 +9,7 @@ use lockstep_replication::input::Input;
 use lockstep_replication::lease::Lease;
 use lockstep_replication::message::{Envelope, Head, Kind, Message, Refusal};
 use lockstep_replication::output_gate::HeldOutputs;
-use lockstep_replication::{StopReason, Suspicion, backup, primary};
+use lockstep_replication::{Pairing, StopReason, Suspicion, backup, primary};
 
 impl World {
     pub(super) fn deliver(&mut self, side: Side, input: In) {
@@ -170,6 +170,12 @@ impl World {
     pub(super) fn on(&mut self, side: Side, input: Input) {
         let now = self.clock(side);
         let before = self.host(side).state_name();
+        let is_verified = self.is_verified
+            && match (self.bug, &input) {
+                (bug, Input::Diverged { .. }) => bug != InjectedBug::DivergedGivesUp,
+                (InjectedBug::EndOnReceipt, _) => !self.host(!side).ended,
+                (bug, _) => bug != InjectedBug::AckOnReceipt,
+            };
         match &mut self.host(side).machine {
             Machine::Primary(primary) => {
                 let mut actions = Vec::new();
@@ -182,6 +188,7 @@ impl World {
             }
             Machine::Backup(backup) => {
                 let mut actions = Vec::new();
+                backup.set_pairing(if is_verified { Pairing::Verified } else { Pairing::Equal });
                 backup.on(now, input, &mut actions);
                 let (generation, received) = (backup.common().generation, backup.common().entries);
                 if *backup.state() == backup::State::Following {
@@ -322,7 +329,8 @@ impl World {
                 self.own(side, delay, Own::Connect);
             }
             backup::Action::Send(envelope) => {
-                let gave_up = self.host(side).gave_up();
+                // The report of a divergence is its last message.
+                let gave_up = self.host(side).gave_up() && envelope.message.kind() != Kind::Diverged;
                 self.checker.expect(!gave_up, Broken::SentAfterSuspicion, self.now);
                 self.send(side, &envelope);
             }
@@ -377,7 +385,7 @@ impl World {
     /// Replaces the host's machine by one at the beginning of the following log.
     fn put_machine(&mut self, side: Side, guest: Guest) {
         let host = self.host(side);
-        host.log_base = guest.passed;
+        (host.log_base, host.has_diverged) = (guest.passed, false);
         (host.guest, host.held, host.left, host.loaded) = (guest, HeldOutputs::default(), 0, false);
         host.log.clear();
         host.sent_ats.clear();
@@ -402,7 +410,7 @@ impl World {
         self.host(side).running = false;
         self.host(side).held.gate.hold();
         match reason {
-            StopReason::Lost { .. } => {
+            StopReason::Lost { .. } | StopReason::Diverged { .. } => {
                 self.fact("a side loses at the arbiter and stops");
                 self.judge_loser(side);
                 if self.random.one_in(5) {
@@ -413,14 +421,15 @@ impl World {
                 }
             }
             StopReason::Ended => {
+                let (host, other) = (&self.hosts[side as usize], &self.hosts[!side as usize]);
+                let follows = other.backup_state() == Some(&backup::State::Following)
+                    && other.common().generation == host.common().generation;
+                let is_behind = self.is_verified && follows && other.guest.passed < host.guest.passed;
+                self.checker.expect(!is_behind, Broken::EndedUnverified, self.now);
                 self.guest_ended = true;
                 self.fact("a guest ends");
             }
-            StopReason::Fenced { .. }
-            | StopReason::Refused(_)
-            | StopReason::Mismatch(_)
-            | StopReason::Diverged { .. }
-            | StopReason::Operator => {
+            StopReason::Fenced { .. } | StopReason::Refused(_) | StopReason::Mismatch(_) | StopReason::Operator => {
                 self.broke(Broken::NoProgress(format!("seed {}: {side:?} stopped: {reason}", self.seed)));
             }
         }

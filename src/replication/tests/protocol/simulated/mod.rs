@@ -20,6 +20,8 @@ pub enum Entry {
     Event(u64),
     /// An output. Its content depends on all entries before it.
     Output(u64),
+    /// The state of a preempted guest: one of its two pages, which is also the digest of the other.
+    Preemption(u64),
 }
 
 impl Entry {
@@ -29,6 +31,7 @@ impl Entry {
         let (kind, value) = match self {
             Entry::Event(value) => (0, value),
             Entry::Output(value) => (1, value),
+            Entry::Preemption(value) => (2, value),
         };
         bytes.push(kind);
         bytes.extend_from_slice(&value.to_le_bytes());
@@ -36,15 +39,17 @@ impl Entry {
 
     pub fn decode(bytes: &[u8]) -> Entry {
         let value = u64::from_le_bytes(bytes[1..].try_into().unwrap());
-        if bytes[0] == 0 { Entry::Event(value) } else { Entry::Output(value) }
+        [Entry::Event, Entry::Output, Entry::Preemption][usize::from(bytes[0])](value)
     }
 }
 
-/// A guest whose behaviour depends only on its entries.
+/// A guest whose behaviour depends only on its entries and its pages.
 #[derive(Clone, Debug, Default)]
 pub struct Guest {
     pub passed: u64,
     hash: u64,
+    /// Every execution keeps them equal.
+    pub pages: [u64; 2],
     /// The entry number and content of each output, by position.
     pub outputs: Vec<(u64, u64)>,
 }
@@ -57,19 +62,34 @@ impl Guest {
     }
 
     pub fn output(&mut self) -> Entry {
-        let content = mix(self.hash ^ self.passed);
+        let content = self.next_output();
         self.outputs.push((self.passed, content));
         self.hash = mix(content);
         self.passed += 1;
         Entry::Output(content)
     }
 
-    pub fn replay(&mut self, entry: Entry) {
-        let made = match entry {
+    fn next_output(&self) -> u64 {
+        mix(self.hash ^ self.passed ^ self.pages[0])
+    }
+
+    pub fn preempt(&mut self) -> Entry {
+        self.passed += 1;
+        Entry::Preemption(self.pages[0])
+    }
+
+    /// False: it diverges, and stays before the entry. `merges`: it loads a preemption without comparing.
+    pub fn replay(&mut self, entry: Entry, merges: bool) -> bool {
+        match entry {
             Entry::Event(value) => self.event(value),
-            Entry::Output(_) => self.output(),
+            Entry::Output(content) if content == self.next_output() => self.output(),
+            Entry::Preemption(page) if merges || page == self.pages[1] => {
+                self.pages[0] = page;
+                self.preempt()
+            }
+            Entry::Output(_) | Entry::Preemption(_) => return false,
         };
-        assert_eq!(made, entry, "the simulated guest is not deterministic");
+        true
     }
 }
 
@@ -108,6 +128,10 @@ pub enum Broken {
     Lost,
     /// The guest that goes on differs from its machine log.
     LogForked,
+    /// A guest has pages of two executions.
+    Merged,
+    /// A guest has ended before its backup had reproduced its outputs.
+    EndedUnverified,
     /// A host wrote an output after it had given up its peer and before it had won.
     ReleasedWhileAsking,
     /// A host wrote an output after it had been stopped for longer than the timeout.

@@ -68,6 +68,7 @@ pub(super) struct Process {
     pub(super) last_ack: Option<Message>,
     /// Backup: the machine's state is at or after the beginning of the log.
     pub(super) loaded: bool,
+    pub(super) has_diverged: bool,
     /// The received entries, from number `log_base` on.
     pub(super) log: Vec<Entry>,
     pub(super) log_base: u64,
@@ -114,6 +115,7 @@ impl Process {
             telling: false,
             last_ack: None,
             loaded: false,
+            has_diverged: false,
             log: Vec::new(),
             log_base: 0,
             sent_ats: VecDeque::new(),

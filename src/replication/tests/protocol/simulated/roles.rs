@@ -166,7 +166,9 @@ impl World {
         let host = self.host(side);
         let mut guest = host.guest.clone();
         for entry in &host.log[(guest.passed - host.log_base) as usize..] {
-            guest.replay(*entry);
+            if !guest.replay(*entry, false) {
+                break;
+            }
         }
         self.checker.on_survivor(self.now, &guest.outputs);
         // Schedule the guest's work, which may have been idle.

@@ -77,6 +77,16 @@ pub enum InjectedBug {
     NoFence,
     /// A backup acknowledges a checkpoint when its first piece arrives.
     IncompleteCheckpoint,
+    /// The backup of a verified pair acknowledges what it has received.
+    AckOnReceipt,
+    /// The same, but only when its primary's guest has ended.
+    EndOnReceipt,
+    /// It stops when it diverges.
+    DivergedGivesUp,
+    /// It goes on without cutting the machine log.
+    NoCut,
+    /// It loads a preemption without comparing the other pages.
+    MergeMemories,
 }
 
 pub(super) enum Item {
@@ -182,6 +192,8 @@ pub struct World {
     pub(super) sequence: u64,
     pub(super) healed: bool,
     pub(super) settings: Settings,
+    /// The backup may compute other values, and acknowledges only what it has reproduced.
+    pub(super) is_verified: bool,
     pub(super) hosts: [Process; 2],
     /// The number of processes so far.
     pub(super) lives: u64,
@@ -269,6 +281,7 @@ impl World {
             events: BTreeMap::new(),
             sequence: 0,
             healed: false,
+            is_verified: method == Method::Replay && seed % 3 == 1,
             settings,
             hosts: [
                 Process::new(1, 1, Machine::Primary(Primary::new(identity(1), settings))),

@@ -1,7 +1,6 @@
 //! Passes inputs to the hosts' state machines, and does what they say.
 
 use bytes::Bytes;
-use lockstep_replication::Suspicion;
 use lockstep_replication::backup;
 use lockstep_replication::common::Replica;
 use lockstep_replication::input::Input;
@@ -9,6 +8,7 @@ use lockstep_replication::lease::Lease;
 use lockstep_replication::message::{Envelope, Message};
 use lockstep_replication::output_gate::HeldOutputs;
 use lockstep_replication::primary;
+use lockstep_replication::{Pairing, Suspicion};
 
 use super::{InjectedBug, Item, Machine, State};
 use crate::model::{A, Side, TIMEOUT};
@@ -160,7 +160,13 @@ impl State {
 
     fn backup_on(&mut self, bug: InjectedBug, side: Side, input: Input) {
         let (mut actions, now) = (Vec::new(), self.now);
-        let Machine::Backup(backup) = &mut self.host(side).machine else { return };
+        let Machine::Backup(backup) = &mut self.hosts[side as usize].machine else { return };
+        let forgets = if matches!(input, Input::Diverged { .. }) {
+            InjectedBug::DivergedGivesUp
+        } else {
+            InjectedBug::AckOnReceipt
+        };
+        backup.set_pairing(if self.is_verified && bug != forgets { Pairing::Verified } else { Pairing::Equal });
         backup.on(now, input, &mut actions);
         if *backup.state() == backup::State::Following {
             let (generation, received) = (backup.common().generation as usize, backup.common().entries);
@@ -179,6 +185,7 @@ impl State {
                     self.host(side).held = HeldOutputs::default();
                     self.on(bug, side, Input::Loaded);
                 }
+                backup::Action::Replay { .. } if self.is_verified => {}
                 backup::Action::Replay { first, count, .. } => {
                     for entry in first..first + u64::from(count) {
                         self.host(side).held.push(entry, !side);
