@@ -36,7 +36,7 @@ fn approximations_are_as_close_to_this_processors_as_the_architecture_promises()
     let native = Command::new(directory.path().join("root/program")).output().unwrap();
     let guest = lockstep(&["run", "-m", "272", "--root", &image, "--", "/program"]);
     let [native, guest] = [native, guest].map(|output| String::from_utf8(output.stdout).unwrap());
-    assert_eq!((native.lines().count(), guest.lines().count()), (561, 561), "{guest}");
+    assert_eq!((native.lines().count(), guest.lines().count()), (563, 563), "{guest}");
     for (native, guest) in native.lines().zip(guest.lines()) {
         let bits = |line: &str| u128::from_str_radix(line.split_once(' ').unwrap().1, 16).unwrap();
         // In units of the last place.

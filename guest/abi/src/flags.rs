@@ -9,6 +9,10 @@ pub const STATUS: u64 = 0x8d5;
 /// The other bits of a program's usual `rflags`.
 const USUAL: u64 = 0x202;
 const MAGIC: u64 = 0xf1_a65c_93e7;
+/// The x87's condition codes, in the upper byte of its status word. Most of its instructions leave them undefined.
+pub const X87_CODES: u8 = 0x47;
+/// The offset of a byte for them in each marked page.
+pub const X87_CODES_AT: usize = 4096 - 9;
 
 /// The mark of a page with saved flags in the two bytes at offset `flags`, and a saved `r11` at offset `r11`. Both are
 /// multiples of 8.

@@ -9,8 +9,8 @@ use lockstep_machine::stock::{self, StockError};
 use lockstep_replication::cpus_match;
 
 use super::features::{self, Feature};
-pub use super::processors::shared_cpu;
-use super::processors::{Kind, backend, can_mix, instruction_sets};
+pub use super::processors::{BACKEND_LABEL, shared_cpu};
+use super::processors::{Kind, NO_STOCK_KERNELS, backend, can_mix, instruction_sets};
 use super::times::Times;
 use super::{lan, sick_disk};
 use crate::records::Host;
@@ -150,18 +150,11 @@ pub fn avoided<'a>(view: &'a View, name: &str, spec: &'a Spec) -> BTreeSet<&'a s
     named.chain(view.vms.iter().filter_map(names_it)).filter(|other| *other != name).collect()
 }
 
-/// The label of a host that cannot run a stock kernel.
-pub(super) const NO_STOCK_KERNELS: &str = "no-stock-kernels";
-
 /// The label by which an agent tells what this host's KVM lacks.
 pub fn label_of_kvm() -> Option<(String, String)> {
     let why = if Backend::current() == Backend::Kvm { "pvm" } else { Backend::current().name() };
     matches!(stock::check_host(), Err(StockError::NeedsHardware)).then(|| (NO_STOCK_KERNELS.into(), why.into()))
 }
-
-/// The label with a host's back end.
-#[doc(hidden)]
-pub const BACKEND_LABEL: &str = "lockstep-backend";
 
 impl<'a> Fitting<'a> {
     /// The agent of a host.

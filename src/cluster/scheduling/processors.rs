@@ -5,10 +5,15 @@ use lockstep_machine::machine::cpu::Cpu;
 use lockstep_replication::{ReleaseOn, cpus_match};
 
 use super::features::{self, Feature};
-use super::filter::{BACKEND_LABEL, NO_STOCK_KERNELS};
 use crate::records::Host;
 use crate::spec::{Guest, Spec};
 use crate::state::View;
+
+/// The label of a host that cannot run a stock kernel.
+pub(super) const NO_STOCK_KERNELS: &str = "no-stock-kernels";
+/// The label with a host's back end.
+#[doc(hidden)]
+pub const BACKEND_LABEL: &str = "lockstep-backend";
 
 /// What decides how a host executes a guest.
 #[derive(Clone, Debug, PartialEq, Eq)]

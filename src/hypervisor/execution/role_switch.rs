@@ -65,12 +65,22 @@ impl Circumstances {
 impl<S: Source, L: Log, T: RoleChange<S, L>> RoleSwitch<S, L, T> {
     /// Starts as the backup.
     pub fn replaying(replay: Replayer<S>, role_change: T) -> Self {
-        RoleSwitch { mode: Mode::Replaying(replay), role_change, timer_period_ns: 0, circumstances: Circumstances::default() }
+        RoleSwitch {
+            mode: Mode::Replaying(replay),
+            role_change,
+            timer_period_ns: 0,
+            circumstances: Circumstances::default(),
+        }
     }
 
     /// Starts as the primary.
     pub fn recording(live: Recorder<L>, role_change: T) -> Self {
-        RoleSwitch { mode: Mode::Recording(live), role_change, timer_period_ns: 0, circumstances: Circumstances::default() }
+        RoleSwitch {
+            mode: Mode::Recording(live),
+            role_change,
+            timer_period_ns: 0,
+            circumstances: Circumstances::default(),
+        }
     }
 
     /// Takes the circumstances of the guest's end.
@@ -86,8 +96,8 @@ impl<S: Source, L: Log, T: RoleChange<S, L>> RoleSwitch<S, L, T> {
         let paused = replay.tally().paused;
         let mut live = self.role_change.go_live(replay, at)?;
         live.set_paused(paused);
-// A guest in an endless loop asks for no event until a tick has preempted it.
-live.events().set_period(self.timer_period_ns);
+        // A guest in an endless loop asks for no event until a tick has preempted it.
+        live.events().set_period(self.timer_period_ns);
         self.mode = Mode::Recording(live);
         Ok(())
     }
@@ -166,7 +176,7 @@ impl<S: Source, L: Log, T: RoleChange<S, L>> Inputs for RoleSwitch<S, L, T> {
     }
 
     fn event(&mut self, at: ExecutionPoint, ready: Readiness) -> Result<Option<Event>, Halt> {
-self.timer_period_ns = ready.timer_period_ns;
+        self.timer_period_ns = ready.timer_period_ns;
         let event = self.call(at, |replay| replay.event(at, ready), |live| live.event(at, ready))?;
         if let Some(Event::Control(control @ (Control::PowerButton | Control::Reset))) = &event {
             self.circumstances.was_asked_to_end = *control == Control::PowerButton;

@@ -91,6 +91,7 @@ fn contribution(page: usize, bytes: &[u8], skips_flags: bool) -> u128 {
         let value = u64::from_le_bytes(*word);
         *word = (value & !flags::in_r11(value)).to_le_bytes();
         copy[saved..saved + 2].fill(0);
+        copy[flags::X87_CODES_AT] = 0;
         return contribution(page, &copy, false);
     }
     if bytes == [0; PAGE as usize] { 0 } else { xxh3_128_with_seed(bytes, page as u64) }

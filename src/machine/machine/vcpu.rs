@@ -362,8 +362,7 @@ impl Vcpu {
         let xsave = self.xsave()?;
         let mut bytes: Vec<u8> = xsave.region.iter().flat_map(|word| word.to_le_bytes()).collect();
         if self.description.revision >= Revision::V6 {
-            // Most instructions leave the x87's condition codes undefined.
-            bytes[3] &= !0x47;
+            bytes[3] &= !lockstep_abi::flags::X87_CODES;
         }
         let mut hash = Xxh3Default::new();
         hash.update(&bytes[0..5]); // control, status and tag words

@@ -377,7 +377,7 @@ impl HostEvents {
     /// called, such as [`looking_for_input`](Self::looking_for_input). `period_ns` is the current period of the guest's
     /// timer.
     pub fn take_due(&self, period_ns: u64) -> Due {
-self.set_period(period_ns);
+        self.set_period(period_ns);
         self.look_at_alarm();
         if !self.anything.load(SeqCst) {
             return Due::default();

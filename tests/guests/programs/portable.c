@@ -63,7 +63,12 @@ int main(void) {
         value = stir(value, pages[i]);
     }
     show("stirred", &value, 8);
+    // Both processes must still have the condition codes of a negative zero.
+    unsigned short status;
+    __asm__ volatile("fldz; fchs; fxam");
     if (call(SYS_fork, 0, 0, 0, 0)) call(SYS_wait4, -1, 0, 0, 0);
+    __asm__ volatile("fnstsw %0" : "=a"(status));
+    show("status", &status, 2);
     return call(SYS_exit_group, 0, 0, 0, 0);
 }
 

@@ -41,6 +41,11 @@ impl KernelStack {
         unsafe { (*(self.top() as *mut Registers).sub(1)).copy_with_logged_flags() }
     }
 
+    /// The place for the x87's condition codes while its thread does not run.
+    pub fn x87_codes(&self) -> *mut u8 {
+        (self.top() as usize - 16 * NUMBERS % 4096 + lockstep_abi::flags::X87_CODES_AT) as *mut u8
+    }
+
     /// Whether its thread has never used its lowest bytes. No guard page protects what lies below them.
     pub fn is_intact(&self) -> bool {
         self.0[..16].iter().all(|&word| word == 0)

@@ -7,12 +7,15 @@ use core::cell::{RefCell, RefMut};
 use core::ops::Range;
 
 use lockstep_abi::cpu::state::{self, AVX512_BYTES};
+use lockstep_abi::flags::X87_CODES;
 use lockstep_abi::safepoint::{AVX512_SHIFT, MISSING_COMPONENTS};
 use lockstep_runtime::safepoint::page_address;
 
+use crate::arch::context::KernelStack;
 use crate::arch::cpu;
 
 /// Places in the layout of FXSAVE and XSAVE.
+const CONDITION: usize = 3;
 const LAST_INSTRUCTION: Range<usize> = 6..24;
 const MXCSR: Range<usize> = 24..28;
 pub const MXCSR_MASK: Range<usize> = 28..32;
@@ -118,6 +121,32 @@ impl FloatState {
         if shift > 0 {
             bytes[AVX.end..].rotate_right(shift);
         }
+    }
+
+    /// Moves the x87's condition codes to the stack of its thread, where digests skip them.
+    pub fn hide_codes(&self, stack: &KernelStack) {
+        // SAFETY: both are bytes of this thread. The codes stay in no register.
+        unsafe {
+            asm!(
+                "and {codes}, [{status}]", "mov [{place}], {codes}", "xor [{status}], {codes}", "xor {codes}, {codes}",
+                codes = inout(reg_byte) X87_CODES => _, status = in(reg) &raw mut self.bytes()[CONDITION],
+                place = in(reg) stack.x87_codes(), options(nostack),
+            );
+        }
+    }
+
+    /// [`load`](Self::load) after [`hide_codes`](Self::hide_codes).
+    pub fn load_with_codes(&self, stack: &KernelStack) {
+        // SAFETY: as there.
+        unsafe {
+            asm!(
+                "mov {codes}, [{place}]", "or [{status}], {codes}", "xor {codes}, {codes}",
+                codes = out(reg_byte) _, status = in(reg) &raw mut self.bytes()[CONDITION],
+                place = in(reg) stack.x87_codes(), options(nostack),
+            );
+        }
+        self.load();
+        self.hide_codes(stack);
     }
 
     /// The exceptions of the x87, or else of SSE, that have occurred and are not masked: a bit for each.

@@ -145,7 +145,9 @@ pub fn check(&Registers { rip, rsp, .. }: &Registers, address: u64) {
     if area.is_private_memory() && unrewritten::reaches_cpuid(code, (rip - start) as usize) {
         replace_cpuid(rip, address);
     }
-if area.is_private_memory() && cpu::get().is_portable() { replace_fxsave(page, area.end); }
+    if area.is_private_memory() && cpu::get().is_portable() {
+        replace_fxsave(page, area.end);
+    }
     memory.borrow().allow_execution(address, true);
     // Reading the page has loaded the TLB again.
     Stale::Rights.flush(true);

@@ -121,7 +121,10 @@ impl Thread {
         }
         let float = like.map_or_else(FloatState::new, |like| {
             like.float.save();
-            like.float.clone()
+            let float = like.float.clone();
+            like.float.hide_codes(&like.stack);
+            float.hide_codes(&stack);
+            float
         });
         let thread = Rc::new(Thread {
             id,
@@ -370,6 +373,7 @@ impl Task for Thread {
         let waits = self.waits.is_waiting();
         usage::add(self, Used { waits: waits.into(), preemptions: (!waits).into(), ..Used::default() });
         self.float.save();
+        self.float.hide_codes(&self.stack);
         self.bases.set(Bases::read());
         self.swap_own();
         self.stack_pointer.as_ptr()
@@ -382,7 +386,7 @@ impl Task for Thread {
         if let Some(memory) = self.process.try_memory() {
             memory::enter(&memory);
         }
-        self.float.load();
+        self.float.load_with_codes(&self.stack);
         self.bases.get().load();
         self.swap_own();
         // SAFETY: only the entry code reads it, on this processor.

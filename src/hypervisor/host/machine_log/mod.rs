@@ -481,7 +481,9 @@ fn snapshot_file() -> std::io::Result<NamedTempFile> {
     let directory = std::env::temp_dir();
     // With the file's random name, each attempt would seem to have a new problem.
     lockstep_image::scratch::create(&directory, ".lockstep-snapshot-").map_err(|error| {
-        std::io::Error::new(error.kind(), format!("cannot create a file in {}: {}", directory.display(), error.kind()))
+        let text = error.to_string();
+        let cause = text.split(" at path ").next().unwrap_or_default();
+        std::io::Error::new(error.kind(), format!("cannot create a file in {}: {cause}", directory.display()))
     })
 }
 
