@@ -1,5 +1,7 @@
 //! Tests the machine log of a VM whose backup has taken over where it diverged.
 
+use std::path::Path;
+
 use lockstep::testbed::pair::words;
 use lockstep::testbed::process::{Process, lockstep};
 use lockstep::testbed::store::Store;
@@ -26,6 +28,30 @@ fn cuts(vm: &mut Logged, console: &Console, letter: u8) {
     diverges_and_kills(&vm.vm, console, letter, [&vm.hosts[0].1, &vm.hosts[1].1]);
     vm.hosts.pop_front();
     hears(vm, "cut the log");
+}
+
+/// The successor's snapshots fail, because their directory `scratch` is renamed.
+fn cuts_without_snapshot(store: &Store, vm: &mut Logged, console: &Console, scratch: &Path) {
+    std::fs::create_dir(scratch).unwrap();
+    let [first, second] = &vm.vm.hosts;
+    let mut backup = lockstep(["backup", "--name", "vm", "--arbiter", &store.arbiter, "--primary", &first.channel]);
+    backup
+        .args(["--host", &second.name, "--control", &second.control, "--channel", &second.channel])
+        .args(&vm.vm.follows)
+        .env("TMPDIR", scratch);
+    vm.hosts.push_back((1, Process::start("backup", backup, None).unwrap()));
+    reports(&vm.hosts[1].1, "that it follows", |status| (status.state.as_str() == "following").then_some(()));
+    std::fs::rename(scratch, scratch.with_extension("away")).unwrap();
+    cuts(vm, console, b'v');
+    hears(vm, "no new snapshot");
+    reports(&vm.hosts[0].1, "why it is stalled", |status| {
+        status.waits_for.clone().filter(|it| it.contains("a new snapshot") && it.contains("No such file"))
+    });
+}
+
+fn operates(vm: &Logged, command: &str) {
+    let output = lockstep([command, &vm.vm.hosts[vm.hosts[0].0].control]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
 }
 
 fn hears(vm: &Logged, text: &str) {
@@ -57,18 +83,7 @@ fn a_restore_continues_the_host_that_has_cut_the_log() {
 fn nothing_leaves_without_a_new_snapshot_and_a_restore_says_what_is_left() {
     let ((_turn, store), directory) = (nodes::start(None, "16M"), tempfile::tempdir().unwrap());
     let (mut vm, console) = start(&store, &directory);
-    // Its snapshots fail, because their directory goes away.
-    let (scratch, [first, second]) = (tempfile::tempdir().unwrap(), &vm.vm.hosts);
-    let mut backup = lockstep(["backup", "--name", "vm", "--arbiter", &store.arbiter, "--primary", &first.channel]);
-    backup
-        .args(["--host", &second.name, "--control", &second.control])
-        .args(&vm.vm.follows)
-        .env("TMPDIR", scratch.path());
-    vm.hosts.push_back((1, Process::start("backup", backup, None).unwrap()));
-    reports(&vm.hosts[1].1, "that it follows", |status| (status.state.as_str() == "following").then_some(()));
-    drop(scratch);
-    cuts(&mut vm, &console, b'v');
-    hears(&vm, "no new snapshot");
+    cuts_without_snapshot(&store, &mut vm, &console, &directory.path().join("scratch"));
     let seen = console.seen().text();
     let entries = reports(&vm.hosts[0].1, "its entries", |status| Some(status.entries));
     reports(&vm.hosts[0].1, "that the guest goes on", |status| (status.entries > entries + 30).then_some(()));
@@ -77,4 +92,22 @@ fn nothing_leaves_without_a_new_snapshot_and_a_restore_says_what_is_left() {
     vm.vm.follows.push("--mixed-hosts".into());
     vm.loses_all(0);
     hears(&vm, "from its volumes instead: lockstep protect vm --boot-anew");
+}
+
+#[test]
+fn a_paused_guest_gets_its_snapshot_and_a_new_backup() {
+    let ((_turn, store), directory) = (nodes::start(None, "16M"), tempfile::tempdir().unwrap());
+    let ((mut vm, console), scratch) = (start(&store, &directory), directory.path().join("scratch"));
+    cuts_without_snapshot(&store, &mut vm, &console, &scratch);
+    operates(&vm, "pause");
+    // The sandbox would not allow a new directory.
+    std::fs::rename(scratch.with_extension("away"), scratch).unwrap();
+    reports(&vm.hosts[0].1, "its snapshot", |status| status.waits_for.is_none().then_some(()));
+    vm.joins();
+    operates(&vm, "resume");
+    goes_on(&console);
+    // The restore replays the entries of the pause.
+    vm.loses_all(0);
+    reports(&vm.hosts[0].1, "that it runs", |status| (status.state.as_str() == "unprotected").then_some(()));
+    goes_on(&console);
 }

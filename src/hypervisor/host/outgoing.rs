@@ -167,6 +167,11 @@ impl Outgoing {
         place
     }
 
+    /// Whether [`locate_next`](Self::locate_next) still waits for its entry.
+    pub(super) fn is_locating(&self) -> bool {
+        self.state().locator.is_some()
+    }
+
     /// Channel thread: sets when awaited entries gather. It must look for entries regularly meanwhile.
     pub(super) fn set_gathering(&self, gathering: Gathering) {
         self.change_gathered(|gathered| gathered.gathering = gathering);

@@ -529,9 +529,7 @@ impl RoleDriver for Driver<'_> {
         self.host.backends.disk.iter().for_each(|disk| disk.remind());
         self.tend_machine_log();
         self.tend_cut()?;
-        if self.role.follows_cut {
-            self.role.recording.outgoing.request_entry();
-        }
+        self.request_awaited_entry();
         self.begin_transfer();
         // If another host has taken over the image, this host has lost, whatever the protocol knows.
         match self.host.backends.disk.as_ref().and_then(|disk| disk.lost()) {

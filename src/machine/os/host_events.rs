@@ -416,6 +416,15 @@ impl HostEvents {
         self.reprogrammed.notify_all();
     }
 
+    /// Ends the [`wait`](Self::wait) of a paused machine once, without an event.
+    #[doc(hidden)]
+    pub fn wake_if_paused(&self) {
+        if self.paused() {
+            // `take_control` finds no command, and clears this.
+            self.raise(|state| state.due.control = true);
+        }
+    }
+
     /// Whether the machine is paused.
     pub fn paused(&self) -> bool {
         self.state().paused

@@ -75,7 +75,7 @@ impl HostLog {
 }
 
 /// Whether the next restore might miss the snapshot at `entry`, and then meet a cut.
-pub(super) async fn may_precede(log: &MachineLog, entry: u64) -> Result<bool, MachineLogError> {
+pub(super) async fn restore_may_meet_cut(log: &MachineLog, entry: u64) -> Result<bool, MachineLogError> {
     let first = match log.access().newest_safe().await? {
         Some(safe) => safe,
         None => log.access().snapshots().await?.first().map_or(entry, |oldest| oldest.entry),

@@ -239,7 +239,7 @@ impl HostLog {
                 None => {
                     let (file, record) = persist(|| newest_snapshot(&access, end, &recovery)).await?;
                     let entry = record.entry;
-                    if persist(|| cut::may_precede(&log, entry)).await? {
+                    if persist(|| cut::restore_may_meet_cut(&log, entry)).await? {
                         cut.send_replace(Some(cut::Wait::Snapshot));
                     }
                     let _ = steps.send(News::Snapshot(file, record)).await;

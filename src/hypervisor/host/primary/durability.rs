@@ -80,6 +80,17 @@ impl Driver<'_> {
         self.feed_durable()
     }
 
+    /// A snapshot needs an entry after it, and a cut then needs one more. A guest that does not run logs none by itself.
+    pub(super) fn request_awaited_entry(&self) {
+        let recording = &self.role.recording;
+        let is_awaited =
+            if self.role.needs_snapshot { recording.outgoing.is_locating() } else { self.role.follows_cut };
+        if is_awaited {
+            recording.outgoing.request_entry();
+            recording.events.wake_if_paused();
+        }
+    }
+
     /// Sends entries that no output waits for, and has snapshots made. Called regularly.
     pub(super) fn tend_machine_log(&mut self) {
         let Some(log) = &mut self.host.machine_log else { return };
