@@ -101,3 +101,10 @@ fn verification_is_refused_where_it_could_not_work() {
         assert!(format!("{:#}", refusal.unwrap_err()).contains(&format!("--verify-outputs {cause}")), "{command}");
     }
 }
+
+#[test]
+fn any_cpu_is_refused_if_outputs_would_not_wait_for_the_backup() {
+    let command = words("primary --name vm --arbiter . --log-quorum 2/3 --release-on quorum --any-cpu");
+    let refusal = format!("{:#}", Process::lockstep("command", None, command).unwrap().succeeds().unwrap_err());
+    assert!(refusal.contains("--any-cpu excludes --release-on quorum"), "{refusal}");
+}

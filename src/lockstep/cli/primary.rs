@@ -15,7 +15,7 @@ use lockstep_hypervisor::host::exit_report::ExitReport;
 use lockstep_hypervisor::host::name_in_use::{RUNS_PATIENCE, has_it, refuse_if_it_runs};
 use lockstep_hypervisor::host::pair::Start;
 use lockstep_machine::machine::{Revision, cpuid};
-use lockstep_replication::{Method, Settings};
+use lockstep_replication::{Method, ReleaseOn, Settings};
 
 use super::args::handed::HandedArgs;
 use super::args::keep::KeepArgs;
@@ -101,6 +101,9 @@ impl PrimaryArgs {
             bail!("--network NAME is for `lockstep protect` and `lockstep run`: only agents know where each VM runs");
         }
         let log = self.log_quorum.map(|quorum| MachineLog { quorum, release_on: self.release.release_on() });
+        if self.any_cpu && log.is_some_and(|log| log.release_on == ReleaseOn::Quorum) {
+            bail!("--any-cpu excludes --release-on quorum, which ignores the backup");
+        }
         let protection = Protection { method: self.protect, log, ..self.times.protection() };
         Ok(Launch { protection: Some(protection), ..self.machine.launch()? })
     }
