@@ -41,6 +41,7 @@ mod lan;
 pub mod plug;
 mod presence;
 pub mod process_table;
+mod processors;
 pub mod reconciler;
 #[doc(hidden)]
 pub mod replica_signals;

@@ -2,15 +2,8 @@
 
 use std::sync::atomic::AtomicU16;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
-use futures_util::future::join_all;
-use lockstep_hypervisor::control::request;
-use lockstep_store::catalogue::Known;
-use lockstep_store::link;
-use lockstep_transport::features::Feature;
 use lockstep_transport::roster::{self, Kind};
-use tokio::time::timeout;
 
 use super::plug;
 use super::process_table::Order;
@@ -19,12 +12,9 @@ use super::run::Agent;
 use crate::files::Directory;
 use crate::launch_settings::{Handover, Start};
 use crate::local_system::supervisor::is_own_program_installed;
-use crate::scheduling::processors::{all_know_any_cpu, are_mixed, boot_cpu, needs_any_cpu};
+use crate::scheduling::processors::{boot_cpu, needs_any_cpu};
 use crate::spec::{Card, LinkKind, Spec};
 use crate::state::View;
-
-/// How long a storage node or a replica may take to say what it can do.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Agent {
     /// Starts a replica of a VM for the placement with this number and `boot` value.
@@ -86,29 +76,17 @@ impl Agent {
         if let Origin::Boot { after } | Origin::Log { after } = origin {
             add(&["--only-after", &after.to_string()]);
         }
-        let (host, is_own_program) = (
-            view.hosts.get(self.me()).and_then(|host| host.record.as_ref()).unwrap_or(&self.settings.host),
-            is_own_program_installed(),
-        );
-        let may_have_run_elsewhere = || match self.times.last_runner(vm) {
-            Some(kind) => !kind.matches(host),
-            None => {
-                self.members().is_some_and(|hosts| hosts > view.hosts.values().filter(|it| it.record.is_some()).count())
-            }
-        };
-        if is_own_program
-            && (are_mixed(view, spec, host) || matches!(origin, Origin::Log { .. }) && may_have_run_elsewhere())
-        {
+        let (host, is_own_program) = (self.own_record(view), is_own_program_installed());
+        if is_own_program && self.may_meet_other_cpu(view, vm, spec, origin) {
             add(&["--mixed-hosts"]);
         }
         let start = match origin {
             Origin::Boot { after } => {
                 // A VM that has outlived all other hosts does not wait for a backup.
-                if spec.backups == 0 || (*after > 0 && self.members() == Some(1)) {
+                if spec.backups == 0 || (*after > 0 && self.roster_host_count() == Some(1)) {
                     add(&["--start-alone"]);
                 }
-                let is_known = is_own_program && all_know_any_cpu(view, spec, host);
-                if needs_any_cpu(view, vm, spec, host) || is_known && (spec.log.is_none() || !self.has_old_node().await)
+                if needs_any_cpu(view, vm, spec, host) || is_own_program && self.all_can_run_portable(view, spec).await
                 {
                     add(&["--any-cpu"]);
                 }
@@ -131,38 +109,8 @@ impl Agent {
         Ok((Order { vm: vm.into(), number, boot, primary, tap, arguments, arbiter, user }, launch))
     }
 
-    /// Asks each replica that has begun to run a VM here what its guest needs of other hosts.
-    pub(super) async fn ask_for_needs(&mut self, view: &View) {
-        for (name, runner) in view.vms.iter().filter_map(|(name, vm)| Some((name, vm.runner()?))) {
-            if runner.host == self.me() && self.times.begins_to_ask(name, runner) {
-                let answer = request::details(&runner.control, ANSWER_TIMEOUT).await.ok();
-                answer.into_iter().for_each(|(_, details)| self.times.note_needs(name, details.pair));
-            }
-        }
-    }
-
-    /// Whether a storage node says that it could not replay a guest with `--any-cpu`.
-    async fn has_old_node(&self) -> bool {
-        let read = Known::read(lockstep_arbiter::catalogue::over(self.sessions.clone()));
-        let Ok(Ok(known)) = timeout(ANSWER_TIMEOUT, read).await else { return false };
-        let questions = Vec::from_iter(
-            known
-                .newest()
-                .catalogue
-                .nodes
-                .values()
-                .map(|node| timeout(ANSWER_TIMEOUT, link::features(node.address.clone()))),
-        );
-        join_all(questions)
-            .await
-            .into_iter()
-            .flatten()
-            .flatten()
-            .any(|features| !features.has(Feature::PORTABLE_GUESTS))
-    }
-
     /// The number of hosts in the cluster's roster, if it has one.
-    fn members(&self) -> Option<usize> {
+    pub(super) fn roster_host_count(&self) -> Option<usize> {
         let roster = roster::known().filter(|_| self.settings.arbiter.is_own_cluster());
         roster.map(|roster| roster.members.values().filter(|member| member.kind == Kind::Host).count())
     }

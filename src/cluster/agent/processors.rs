@@ -1,0 +1,75 @@
+//! Gathers the facts from which [`processors`](crate::scheduling::processors) decides which hosts can share a VM.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use lockstep_hypervisor::control::request;
+use lockstep_store::catalogue::Known;
+use lockstep_store::link;
+use lockstep_transport::features::Feature;
+use tokio::time::timeout;
+
+use super::reconciler::Origin;
+use super::run::Agent;
+use crate::records::Host;
+use crate::scheduling::processors::{all_know_any_cpu, are_mixed};
+use crate::spec::Spec;
+use crate::state::View;
+
+/// How long a storage node or a replica may take to say what it can do.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl Agent {
+    /// This host as the other agents see it.
+    pub(super) fn own_record<'a>(&'a self, view: &'a View) -> &'a Host {
+        view.hosts.get(self.me()).and_then(|host| host.record.as_ref()).unwrap_or(&self.settings.host)
+    }
+
+    /// Whether an unequal host may run the VM later, or may have written the log that this one restores.
+    pub(super) fn may_meet_other_cpu(&self, view: &View, vm: &str, spec: &Spec, origin: &Origin) -> bool {
+        let host = self.own_record(view);
+        // The processor of a host that is down is not known.
+        let is_any_down = || {
+            let up = view.hosts.values().filter(|it| it.record.is_some()).count();
+            self.roster_host_count().is_some_and(|all| all > up)
+        };
+        are_mixed(view, spec, host)
+            || matches!(origin, Origin::Log { .. })
+                && self.times.last_runner(vm).map_or_else(is_any_down, |kind| !kind.matches(host))
+    }
+
+    /// Whether the VM's possible hosts and the storage nodes can run a guest with `--any-cpu`, as far as they answer.
+    pub(super) async fn all_can_run_portable(&self, view: &View, spec: &Spec) -> bool {
+        all_know_any_cpu(view, spec, self.own_record(view)) && (spec.log.is_none() || !self.has_old_node().await)
+    }
+
+    /// Asks each replica that has begun to run a VM here what its guest needs of other hosts.
+    pub(super) async fn ask_for_needs(&mut self, view: &View) {
+        for (name, runner) in view.vms.iter().filter_map(|(name, vm)| Some((name, vm.runner()?))) {
+            if runner.host == self.me() && self.times.begins_to_ask(name, runner) {
+                let answer = request::details(&runner.control, ANSWER_TIMEOUT).await.ok();
+                answer.into_iter().for_each(|(_, details)| self.times.note_needs(name, details.pair));
+            }
+        }
+    }
+
+    /// Whether a storage node says that it could not replay a guest with `--any-cpu`.
+    async fn has_old_node(&self) -> bool {
+        let read = Known::read(lockstep_arbiter::catalogue::over(self.sessions.clone()));
+        let Ok(Ok(known)) = timeout(ANSWER_TIMEOUT, read).await else { return false };
+        let questions = Vec::from_iter(
+            known
+                .newest()
+                .catalogue
+                .nodes
+                .values()
+                .map(|node| timeout(ANSWER_TIMEOUT, link::features(node.address.clone()))),
+        );
+        join_all(questions)
+            .await
+            .into_iter()
+            .flatten()
+            .flatten()
+            .any(|features| !features.has(Feature::PORTABLE_GUESTS))
+    }
+}
