@@ -190,7 +190,7 @@ fn replace_cpuid(rip: u64, address: u64) {
 }
 
 /// Java saves its registers with `sub rsp, SIZE; fxsave64 [rsp]`, which leaves the host's `MXCSR_MASK` on its stacks.
-/// Makes those trap that begin in this page. Twelve such bytes are no chance, so no path to them is needed.
+/// Makes those trap that begin in this page. Their ten fixed bytes are taken for code, without a path to them.
 fn replace_fxsave(page: u64, area_end: u64) {
     const LENGTH: usize = 12;
     let memory = memory::current();
