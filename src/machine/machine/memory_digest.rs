@@ -22,9 +22,9 @@ pub struct MemoryDigest {
 }
 
 impl MemoryDigest {
-    /// The digest of `pages` pages of zeros.
+    /// The digest of `pages` pages of zeros, on the [current](Revision::CURRENT) machine.
     pub fn new(pages: usize) -> Self {
-        MemoryDigest { pages: vec![0; pages], total: 0, changed: 0, skips_flags: false }
+        MemoryDigest { pages: vec![0; pages], total: 0, changed: 0, skips_flags: true }
     }
 
     pub(super) fn of_revision(self, revision: Revision) -> Self {
