@@ -267,3 +267,33 @@ fn strace_stops_only_for_the_named_calls() {
     let said = text(&lockstep(&["replay", "--strace=getpid", path(&recorded.log)]));
     assert!(said.contains("equivalent") && said.contains("[1] getpid() = 1") && !said.contains("getppid"), "{said}");
 }
+
+const CALLS_NEW_PAGES: &str = r#"
+#include <sys/mman.h>
+__attribute__((aligned(1 << 18))) void distant(void) {}
+__attribute__((aligned(1 << 18))) int main(void) {
+    char *generated = mmap(0, 4096, 7, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    *generated = 0xc3; /* ret */
+    __asm__ volatile("first: call distant; call *%0; ud2" :: "b"(generated) : "memory");
+}"#;
+
+/// The first fetch from a page faults, and no breakpoint can stop the guest before that.
+#[test]
+fn gdb_steps_into_new_pages_and_back() {
+    let session = "\
+(gdb) display/i $pc
+(gdb) reverse-stepi
+ud2
+(gdb) reverse-stepi
+ret
+(gdb) reverse-stepi
+call   *%rbx
+(gdb) break *first
+(gdb) reverse-continue
+call…<distant>
+(gdb) stepi
+<distant>:
+(gdb) reverse-stepi
+call…<distant>";
+    Recorded::new(CALLS_NEW_PAGES, "-static", 132).debug(&[], session);
+}

@@ -4,7 +4,7 @@ use lockstep_abi::root_image;
 use std::ptr::NonNull;
 use vm_memory::GuestAddress;
 
-use super::Vcpu;
+use super::{KvmError, Vcpu};
 use crate::machine::safepoint::PAGE;
 
 /// The bits of a page table entry that have an address.
@@ -81,6 +81,11 @@ impl Vcpu {
     pub(super) fn is_data(&self, page_map: u64, address: u64) -> bool {
         const NO_EXECUTE: u64 = 1 << 63;
         self.walk(page_map, address).is_some_and(|(entry, _)| entry & NO_EXECUTE != 0)
+    }
+
+    /// Whether the running program can fetch code at this address without a page fault.
+    pub(in crate::machine) fn is_executable(&self, address: u64) -> Result<bool, KvmError> {
+        Ok(self.physical(address).is_some() && !self.is_data(self.processor.sregs()?.cr3, address))
     }
 
     /// Where this process can write the byte at a virtual address. In the root image, only this guest sees the

@@ -256,7 +256,7 @@ impl Machine {
                     if !is_ours {
                         (progress.is_armed, progress.is_faulting) = (false, true);
                         progress.retry = place.filter(|_| stands_at == Some(at));
-                    } else if !self.kernel_image().contains(&at) {
+                    } else if self.is_place_for_breakpoint(at)? {
                         self.debugger().run.stands_at = Some(at);
                         let is_retry = place.is_some() && progress.retry.take_if(|it| Some(*it) == place).is_some();
                         if !is_retry && (is_stop(ours, at) || steps(ours) && self.is_own_instruction(ours, at)?) {
@@ -283,6 +283,12 @@ impl Machine {
                 return Ok(Arrival { instruction, changed, unchanged_at, is_at_point, milestone, end: None });
             }
         }
+    }
+
+    /// Only there can a later run stop again. So a step into a page that the kernel has yet to map arrives after that.
+    fn is_place_for_breakpoint(&self, address: u64) -> Result<bool, Halt> {
+        Ok(!self.kernel_image().contains(&address)
+            && self.vcpu.is_executable(address).map_err(failed("read the registers"))?)
     }
 
     fn enter_watches(&mut self, running: Option<Task>) {
