@@ -203,8 +203,9 @@ impl World {
         self.hosts.iter().find(|host| host.life == life && !host.dead)
     }
 
+    /// The newest generation, also while its register is gone.
     fn newest(&self) -> Option<&Won> {
-        self.won.get(&self.register.as_ref()?.generation)
+        self.won.get(&self.register.as_ref().or(self.unmounted.as_ref())?.generation)
     }
 
     /// A process that shares the newest generation must not stop as a loser.
