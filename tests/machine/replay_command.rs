@@ -8,6 +8,9 @@ use std::process::Command;
 
 use lockstep::log::entry::{Answer, Body};
 use lockstep::machine::interface::EndReason;
+use lockstep::machine::revision::Revision;
+use lockstep::machine::snapshot::Boot;
+use lockstep::machine::{cpuid, vcpu};
 use nix::sys::signal::Signal;
 use support::eventually;
 use support::recording::machine::{Recording, boot, digests, read_log, record, write_log};
@@ -91,8 +94,6 @@ fn the_log_of_a_killed_recorder_replays_to_its_end() {
 fn a_processor_that_this_host_cannot_offer_is_refused_by_name() {
     let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("log");
-    record(&boot("mix 1 1"), &file, Recording::default());
-    let (boot, entries) = read_log(&file);
     type Change = fn(u32) -> u32;
     let change: [(u32, usize, Change, &str); 4] = [
         (0, 1, |_| u32::from_le_bytes(*b"Nobo"), "leaf 0x0, ebx"),
@@ -100,14 +101,24 @@ fn a_processor_that_this_host_cannot_offer_is_refused_by_name() {
         (1, 3, |features| features | 1 << 20, "leaf 0x1, edx"), // also reserved
         (0x8000_0001, 3, |features| features | 1 << 10, "leaf 0x80000001, edx"), // also reserved
     ];
-    for (leaf, register, change, named) in change {
-        let mut foreign = boot.clone();
-        let entry = foreign.cpuid.iter_mut().find(|entry| entry.leaf == leaf).expect("a leaf of the template");
-        entry.registers[register] = change(entry.registers[register]);
-        write_log(&file, &foreign, &entries);
-        let output = lockstep(&["replay", path(&file)]);
-        assert_eq!(output.status.code(), Some(1), "{}", text(&output));
-        let told = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(told.contains(named) && told.lines().count() == 1, "{}", text(&output));
+    let host = vcpu::host_cpuid().expect("CPUID of this host");
+    for revision in [Revision::V5, Revision::V6] {
+        let cpuid = cpuid::template_for(&host, cpuid::offered(&host), revision);
+        record(&Boot { cpuid, ..boot("mix 1 1") }, &file, Recording::default());
+        let (boot, entries) = read_log(&file);
+        for (leaf, register, change, named) in change {
+            let mut foreign = boot.clone();
+            let entry = foreign.cpuid.iter_mut().find(|entry| entry.leaf == leaf).expect("a leaf of the template");
+            entry.registers[register] = change(entry.registers[register]);
+            write_log(&file, &foreign, &entries);
+            let output = lockstep(&["replay", path(&file)]);
+            if (revision, leaf) == (Revision::V6, 0) {
+                assert!(output.status.success(), "a portable guest takes any vendor: {}", text(&output));
+                continue;
+            }
+            assert_eq!(output.status.code(), Some(1), "{}", text(&output));
+            let told = String::from_utf8_lossy(&output.stderr).into_owned();
+            assert!(told.contains(named) && told.lines().count() == 1, "{}", text(&output));
+        }
     }
 }
