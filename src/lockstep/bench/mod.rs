@@ -8,6 +8,7 @@
 mod alone;
 mod arbiter;
 mod basics;
+mod c_program;
 mod checkpoint;
 mod cluster;
 mod codec;
@@ -27,6 +28,7 @@ mod loops;
 mod machine_log;
 mod net;
 mod output_delay;
+mod portable;
 mod postgres;
 mod processes;
 mod protected;
@@ -130,6 +132,12 @@ pub const MEASUREMENTS: &[Measurement] = &[
         about: "`rdtsc`, a pass over a resting heap, and a first execution (only if named; needs gcc and nodejs)",
         by_name_only: true,
         run: stalls::run,
+    },
+    Measurement {
+        name: portable::NAME,
+        about: "what equal results on every processor cost: signals, approximations, the x87 (only if named; needs gcc)",
+        by_name_only: true,
+        run: portable::run,
     },
     Measurement {
         name: compute::NAME,

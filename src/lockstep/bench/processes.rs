@@ -1,12 +1,13 @@
 //! Measures what new processes and new memory cost in a guest and natively, and how long a Python program takes to start.
 
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Instant;
 
 use anyhow::ensure;
 
 use super::Bench;
+use super::c_program::compile;
 use super::python::{PYTHON, figures};
 use super::report::{Row, Target};
 use super::statistics::median;
@@ -32,11 +33,7 @@ fn sample(costs: &Path, in_guest: bool) -> anyhow::Result<[f64; 3]> {
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     ensure!(Path::new(PYTHON).exists(), "there is no {PYTHON}, which is measured: install python3");
     let scratch = tempfile::tempdir()?;
-    let (source, costs) = (scratch.path().join("costs.c"), scratch.path().join("costs"));
-    std::fs::write(&source, include_str!("processes.c"))?;
-    let compiled =
-        Command::new("gcc").args(["-O2", "-static", "-o"]).args([&costs, &source]).stdin(Stdio::null()).status();
-    ensure!(compiled.is_ok_and(|status| status.success()), "cannot compile the measured program: install gcc");
+    let costs = compile(scratch.path(), "costs", include_str!("processes.c"))?;
     // The first run of a program makes its image.
     sample(&costs, true)?;
     let samples = bench.size(3, 9);

@@ -3,13 +3,14 @@
 
 use std::process::Command;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 
 use super::Bench;
+use super::c_program::compile;
 use super::python::figures;
 use super::report::{Row, Target};
 use super::statistics::median;
-use crate::testbed::process::{Process, program};
+use crate::testbed::process::program;
 
 pub const NAME: &str = "stalls";
 
@@ -18,11 +19,8 @@ const NODE: &str = "/usr/bin/node";
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     ensure!(std::fs::exists(NODE)?, "there is no {NODE}, which is measured: install nodejs");
     let scratch = tempfile::tempdir()?;
-    let [source, stalls, log] = ["stalls.c", "stalls", "log"].map(|name| scratch.path().join(name));
-    std::fs::write(&source, include_str!("stalls.c"))?;
-    let mut gcc = Command::new("gcc");
-    gcc.args(["-O2", "-static", "-o"]).args([&stalls, &source]);
-    Process::start("gcc", gcc, None).and_then(Process::succeeds).context("cannot compile the measured program")?;
+    let stalls = compile(scratch.path(), NAME, include_str!("stalls.c"))?;
+    let log = scratch.path().join("log");
     let twice = format!("exec 2>&1; TIMEFORMAT=%R; time {NODE} -e 1; time {NODE} -e 1");
     let (count, mut samples) = (bench.size(1, 5), Vec::new());
     for sample in 1..=count {

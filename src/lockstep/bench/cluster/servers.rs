@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 
@@ -17,6 +17,9 @@ use crate::testbed::site::{Visit, guests_address};
 
 /// Each of pgbench's branches has 100,000 accounts.
 const BRANCHES: &str = "8";
+
+/// Requests a second at which a server counts as idle.
+const IDLE_RATE: u32 = 30;
 
 /// Runs what follows as PostgreSQL's user.
 const AS_POSTGRES: &str = "setpriv --reuid postgres --regid postgres --clear-groups";
@@ -191,6 +194,36 @@ impl Server {
             Service::Postgres => self.pgbench(cluster, load, 1).map(drop),
             Service::Redis | Service::Sqlite => self.serve(cluster, load, 1).map(drop),
         }
+    }
+
+    /// The times of so many reads, ms, between which the server falls idle.
+    pub fn idle_reads_ms(&self, cluster: &Cluster, count: usize) -> anyhow::Result<Vec<f64>> {
+        if self.service == Service::Postgres {
+            return self.idle_selects_ms(cluster, count);
+        }
+        let _visit = Visit::to(&cluster.network(OPERATOR))?;
+        let mut connection = Connection::open(self.address)?;
+        let read = |_| {
+            std::thread::sleep(Duration::from_secs(1) / IDLE_RATE);
+            let start = Instant::now();
+            connection.number("none")?;
+            Ok(start.elapsed().as_secs_f64() * 1e3)
+        };
+        (0..count).map(read).collect()
+    }
+
+    fn idle_selects_ms(&self, cluster: &Cluster, count: usize) -> anyhow::Result<Vec<f64>> {
+        let logs = tempfile::tempdir()?;
+        let prefix = format!("--log-prefix={}/log", logs.path().display());
+        let options = ["-n", "--select-only", "-R", &IDLE_RATE.to_string(), "-t", &count.to_string(), "--log", &prefix];
+        self.client(cluster, "pgbench", &options)?;
+        let log = logs.path().read_dir()?.next().context("pgbench has written no log")??;
+        // A transaction's time includes by how much the client has started it late.
+        let time = |line: &str| match Vec::from_iter(line.split(' ').map(str::parse::<f64>))[..] {
+            [_, _, Ok(total_us), _, _, _, Ok(late_us)] => Ok((total_us - late_us) / 1e3),
+            _ => anyhow::bail!("pgbench has logged an unknown line: {line}"),
+        };
+        std::fs::read_to_string(log.path())?.lines().map(time).collect()
     }
 
     /// Runs a load for about so many seconds. Returns the number of its transactions, and their rate per second.

@@ -73,6 +73,18 @@ impl<const N: usize> Candidates<N> {
         }
         Ok(all)
     }
+
+    /// The median time of a read while they are idle.
+    fn idle_read_ms(&self, bench: &Bench, cluster: &Cluster) -> anyhow::Result<[f64; N]> {
+        let mut all = [(); N].map(|()| Vec::new());
+        for _ in 0..bench.size(1, 3) {
+            for (server, times) in self.0.iter().zip(&mut all) {
+                bench.unwind_if_stopped();
+                times.extend(server.idle_reads_ms(cluster, 100)?);
+            }
+        }
+        Ok(all.map(|times| median(&times)))
+    }
 }
 
 /// The speed of two unprotected guests that are under load together, relative to one. A backup repeats its primary's
@@ -197,9 +209,12 @@ pub fn verified(bench: &Bench) -> anyhow::Result<Vec<Row>> {
             let row = Row::new(VERIFIED, format!("{service:?}, {load}: verified / ordinary"), verified / ordinary, "");
             rows.push(row.target(Target::AtLeast(0.7)).note(format!("a second: {verified:.0} and {ordinary:.0}")));
         }
-        let [ordinary, verified] = rates(Load { clients: 1, ..Load::READS })?.map(|rate| 1e3 / rate);
-        let row = Row::new(VERIFIED, "  added to a lone read", verified - ordinary, "ms");
-        rows.push(row.target(Target::AtMost(2.0)).note(format!("{verified:.2} and {ordinary:.2} ms")));
+        let lone = rates(Load { clients: 1, ..Load::READS })?.map(|rate| 1e3 / rate);
+        let idle = pairs.idle_read_ms(bench, cluster)?;
+        for (read, [ordinary, verified]) in [("a lone read", lone), ("an idle server's read", idle)] {
+            let row = Row::new(VERIFIED, format!("  added to {read}"), verified - ordinary, "ms");
+            rows.push(row.target(Target::AtMost(2.0)).note(format!("{verified:.2} and {ordinary:.2} ms")));
+        }
     }
     Ok(rows.into())
 }
