@@ -25,6 +25,10 @@ const ROUNDED_UP: u16 = 0x200;
 const OUT_OF_RANGE: u16 = 0x400;
 const TOP_SHIFT: u32 = 11;
 
+/// Intel's processors cut a logarithm to so many bits before they multiply it. With more, `log10l(1000)` exceeds 3, because
+/// the x87's constant for log₁₀ 2 is rounded up.
+const LOGARITHM_BITS: u32 = 67;
+
 /// An earlier instruction has caused an unmasked exception, which this one must raise.
 pub struct PendingException;
 
@@ -76,8 +80,8 @@ impl Unit<'_> {
         let y = if is_binary { Wide::from_extended(self.get(1)?)? } else { ONE };
         let (result, pushed) = match instruction {
             F2xm1 => (functions::exp2_minus_1(x), None),
-            Fyl2x => (y.times(functions::log2(x)?), None),
-            Fyl2xp1 => (y.times(functions::log2_of_1_plus(x)?), None),
+            Fyl2x => (y.times(functions::log2(x)?.truncated(LOGARITHM_BITS)), None),
+            Fyl2xp1 => (y.times(functions::log2_of_1_plus(x)?.truncated(LOGARITHM_BITS)), None),
             Fpatan => (functions::angle(y, x), None),
             Fsin => (functions::sin(x)?, None),
             Fcos => (functions::cos(x)?, None),

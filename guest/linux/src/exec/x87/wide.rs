@@ -72,6 +72,11 @@ impl Wide {
         Wide { is_negative: false, ..self }
     }
 
+    /// With only so many significant bits.
+    pub const fn truncated(self, bits: u32) -> Self {
+        Wide { significand: self.significand & !(u128::MAX >> bits), ..self }
+    }
+
     /// Multiplied by `2^power`.
     pub const fn scaled(self, power: i32) -> Self {
         Wide { exponent: self.exponent + power, ..self }
