@@ -129,6 +129,13 @@ impl<'a> Room<'a> {
         None
     }
 
+    /// The instructions before a site in its page, the nearest first.
+    pub fn preceding(&self, site: &Original) -> impl Iterator<Item = Original<'a>> {
+        let (before, end) = (|address| self.reach.before(self.image, address), site.next_ip());
+        let all = core::iter::successors(before(site.ip()), move |one| before(one.ip()));
+        all.take(2 * MAX_DISTANCE).take_while(move |one| is_in_one_page(&(one.ip()..end)))
+    }
+
     /// A window for a whole loop, which ends with its backward jump. It must contain no call and no other loop.
     pub fn of_loop(&self, range: Range<u64>) -> Option<Window> {
         let fits = |one: &Original| {

@@ -14,6 +14,7 @@ use crate::{Extensions, Machine, Patch, Rewritten, Statistics, Targets, Transcen
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::Range;
+use iced_x86::FlowControl;
 
 /// What a stub does besides running the instructions of its window.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,6 +33,11 @@ enum Work {
     },
     /// Enters the kernel here for the [`Transcendental`] after the window.
     Emulation(u32),
+    /// Has the conditional jump at this address lead to a copy of its target.
+    Shortcut {
+        jump: u64,
+        copy: u64,
+    },
     /// Replaces an instruction in the window whose result depends on the host.
     Replacement,
     /// Runs the routine for the `rdtsc` in the window.
@@ -157,8 +163,27 @@ impl<'a> Rewriter<'a> {
         let instruction = Transcendental::of(one.bytes()).filter(|_| self.room.is_free(one));
         if let Some((instruction, extensions)) = instruction.zip(self.extensions) {
             self.patches.push(Patch::new(one.ip(), &instruction.encode()));
-            self.add(self.room.before(one).filter(|_| may_move), Work::Emulation(extensions.emulation));
+            if may_move && !self.add(self.room.before(one), Work::Emulation(extensions.emulation)) {
+                self.shortcut(one, extensions.emulation);
+            }
         }
+    }
+
+    /// Saves an emulated instruction its exception if a jump leads too close to it for a detour, as in glibc's `logl`.
+    fn shortcut(&mut self, site: &Original<'a>, entry: u32) {
+        let is_plain = |one: &Original| one.flow_control() == FlowControl::Next && self.room.may_move(one);
+        let start = self.room.preceding(site).take_while(is_plain).last().unwrap_or(*site).ip();
+        let leads_here = |one: &Original| {
+            one.is_jcc_short_or_near()
+                && (start..=site.ip()).contains(&one.near_branch_target())
+                && self.room.may_move(one)
+        };
+        let Some(jump) = self.room.preceding(site).find(leads_here) else { return };
+        let Some(window) = self.room.around(&jump) else { return };
+        let copy = self.stubs.next();
+        Original::all_in(self.image, jump.near_branch_target()..site.ip()).for_each(|one| self.stubs.relocate(&one));
+        self.stubs.emulation(site.ip(), entry);
+        self.add(Some(window), Work::Shortcut { jump: jump.ip(), copy });
     }
 
     fn approximation(&mut self, one: &Original<'a>) {
@@ -293,9 +318,12 @@ impl<'a> Rewriter<'a> {
         let safepoint = match work {
             Work::Safepoint(site) => self.liveness.best(&code, |at| is_intact(at) && at <= site),
             Work::Loop(_) => self.liveness.best(&code, |at| is_intact(at) && !may_skip(&code, at)),
-            Work::SystemCall { .. } | Work::Cpuid { .. } | Work::Replacement | Work::Counter | Work::Emulation(_) => {
-                None
-            }
+            Work::SystemCall { .. }
+            | Work::Cpuid { .. }
+            | Work::Replacement
+            | Work::Counter
+            | Work::Emulation(_)
+            | Work::Shortcut { .. } => None,
         };
         if let Work::Loop(rounds) = work {
             self.stubs.unroll(&code, rounds, detour, safepoint);
@@ -306,6 +334,11 @@ impl<'a> Rewriter<'a> {
                 self.stubs.safepoint(address, free);
             }
             self.copy(one, detour.covered);
+            if let Work::Shortcut { jump, copy } = work
+                && jump == one.ip()
+            {
+                self.stubs.redirect_last_jump(copy);
+            }
         }
         match work {
             Work::SystemCall { resume } => self.stubs.system_call(end, resume),

@@ -163,6 +163,12 @@ impl Stubs {
         self.distance(to);
     }
 
+    /// Changes the target of the conditional jump that was just added.
+    pub fn redirect_last_jump(&mut self, to: u64) {
+        self.code.truncate(self.code.len() - size_of::<u32>());
+        self.distance(to);
+    }
+
     /// Adds a safepoint. After a tick, the program continues at `resume`, the address of the next instruction.
     pub fn safepoint(&mut self, resume: u64, free: Free) {
         let means = Means::of(free);

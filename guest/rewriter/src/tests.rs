@@ -223,6 +223,16 @@ fn all_approximate_and_transcendental_instructions() {
 }
 
 #[test]
+fn a_jump_to_a_transcendental_instruction_without_room_leads_to_a_stub() {
+    let patches = |instruction| {
+        let code = format!("and $0x4500, %eax; je 1f; ret; 1: fstp %st; {instruction}; ret");
+        check_file("shortcut", &compiled(&format!("int main(void) {{ __asm__(\"{code}\"); }}"))).patches.len()
+    };
+    assert_eq!(patches("fyl2x"), patches("fabs") + 2, "its invalid opcode, and a detour");
+    check("/lib/x86_64-linux-gnu/libm.so.6").expect("libm");
+}
+
+#[test]
 fn real_files() {
     let libc = check("/lib/x86_64-linux-gnu/libc.so.6").expect("libc").statistics;
     assert!(libc.system_calls > 400 && libc.system_calls_left < 20, "{libc:?}");
