@@ -185,6 +185,9 @@ pub mod cpu {
         /// Their bytes in the machine's layout, which is Intel's.
         #[doc(hidden)]
         pub const AVX512_BYTES: core::ops::Range<usize> = 1088..2688;
+        /// All that a guest can reach on any host.
+        #[doc(hidden)]
+        pub const ALL: u32 = LEGACY | AVX | AVX512;
     }
 
     /// What is known of a host.
@@ -196,6 +199,9 @@ pub mod cpu {
         /// The guest may move to any processor and back end: the machine has revision 6 or later.
         #[doc(hidden)]
         pub const ANY: u32 = 4;
+        /// The machine has XSAVE, and keeps [all](super::state::ALL) components, which another host may expose.
+        #[doc(hidden)]
+        pub const KEEPS_ALL_STATE: u32 = 8;
     }
 
     /// A hint in `rsi` at a load of CR3: no present entry of that address space has changed since its last load. A host

@@ -118,7 +118,7 @@ pub fn template(host: &CpuId) -> Vec<CpuidLeaf> {
 pub fn template_for(host: &CpuId, cpu: Cpu, revision: Revision) -> Vec<CpuidLeaf> {
     let [_, ebx, ecx, edx] = registers(host, 0);
     let [signature, ..] = registers(host, 1);
-    let [_, host_kind, backend, _] = registers(host, MACHINE);
+    let [_, mut host_kind, backend, _] = registers(host, MACHINE);
     let mut address_width = registers(host, 0x8000_0008)[0] & 0xffff;
     let [mut leaf1, leaf7, extended] = cpu.bits();
     let (mut highest, mut highest_own, mut more) = (7, 0x4000_0000, Vec::new());
@@ -133,8 +133,11 @@ pub fn template_for(host: &CpuId, cpu: Cpu, revision: Revision) -> Vec<CpuidLeaf
         more = state_leaves(host, state::LEGACY | usable & registers(host, STATE)[0]);
         if revision >= Revision::V6 {
             vector_state::use_common_layout(&mut more);
+            if registers(host, 1)[2] & XSAVE != 0 {
+                host_kind |= host::KEEPS_ALL_STATE;
+            }
         }
-        if more.len() > 1 {
+        if more.len() > 1 || host_kind & host::KEEPS_ALL_STATE != 0 {
             (highest, leaf1) = (STATE, leaf1 | XSAVE);
         }
         highest_own = MACHINE;
@@ -212,7 +215,15 @@ impl Description {
 
     /// Whether the guest has XSAVE, and so XCR0.
     pub fn has_xsave(&self) -> bool {
-        self.components != state::LEGACY
+        self.kept_state().0 != state::LEGACY
+    }
+
+    /// The components that the machine's state has room for, and the bytes for them.
+    pub(crate) fn kept_state(&self) -> (u32, u32) {
+        match self.host & host::KEEPS_ALL_STATE {
+            0 => (self.components, self.state_bytes),
+            _ => (state::ALL, state::AVX512_BYTES.end as u32),
+        }
     }
 }
 

@@ -200,7 +200,7 @@ impl Vcpu {
             layout,
         };
         if vcpu.description.has_xsave() {
-            vcpu.processor.set_xcr0((vcpu.description.components & !vcpu.layout.missing).into())?;
+            vcpu.processor.set_xcr0((vcpu.description.kept_state().0 & !vcpu.layout.missing).into())?;
         }
         Ok(vcpu)
     }
@@ -212,9 +212,10 @@ impl Vcpu {
 
     /// The word at [`HAS_TLB`](lockstep_abi::safepoint::HAS_TLB), for a guest that can meet a host which it must know.
     pub(super) fn host_word(&self) -> Option<u64> {
-        let word = u32::from(!processors::is_software()) | self.layout.missing << 8 | self.layout.shift << 16;
         let Description { revision, host, .. } = self.description;
-        (revision >= Revision::V6 && host & lockstep_abi::cpu::host::SOFTWARE != 0).then_some(word.into())
+        let has_new_tlb = host & lockstep_abi::cpu::host::SOFTWARE != 0 && !processors::is_software();
+        let word = u32::from(has_new_tlb) | self.layout.missing << 8 | self.layout.shift << 16;
+        (revision >= Revision::V6).then_some(word.into())
     }
 
     /// The virtual machine.
@@ -369,7 +370,7 @@ impl Vcpu {
         hash.update(&bytes[24..28]); // MXCSR
         hash.update(&bytes[32..416]); // x87/MMX and XMM registers
         // The upper halves of the YMM registers, and the registers of AVX-512 if the guest can reach them.
-        hash.update(&bytes[576..(self.description.state_bytes as usize).max(832)]);
+        hash.update(&bytes[576..(self.description.kept_state().1 as usize).max(832)]);
         if self.description.has_xsave() {
             hash.update(&bytes[XCR0]);
         }

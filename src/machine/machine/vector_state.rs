@@ -1,12 +1,13 @@
 //! Converts the vector state between the machine's layout and this host's.
 //!
-//! Without hardware virtualisation, programs can reach registers that CPUID does not announce, so a guest has room for
-//! those of the host that booted it. From [`Revision::V6`] on, another host needs them only if they are in use.
+//! Without hardware virtualisation, programs can reach registers that CPUID does not announce, so from [`Revision::V6`]
+//! on a guest has room for those of any host. Another host needs them only if they are in use.
 
 use kvm_bindings::{CpuId, kvm_xsave};
+use lockstep_abi::cpu::host::SOFTWARE;
 use lockstep_abi::cpu::state::{AVX, AVX512, AVX512_BYTES, LEGACY};
 
-use super::cpuid::{self, Description, STATE};
+use super::cpuid::{self, Description, MACHINE, STATE};
 use super::revision::Revision;
 use super::snapshot::CpuidLeaf;
 
@@ -37,7 +38,7 @@ pub(super) fn use_common_layout(leaves: &mut [CpuidLeaf]) {
 pub(super) struct HostLayout {
     /// The guest's template, with this host's subleaves of [`STATE`].
     pub leaves: Vec<CpuidLeaf>,
-    /// The guest's components that this host lacks.
+    /// The guest's components that this host lacks, or turns off.
     pub missing: u32,
     /// See [`avx512_shift`].
     pub shift: u32,
@@ -47,14 +48,17 @@ pub(super) struct HostLayout {
 
 impl HostLayout {
     pub fn new(guest: &[CpuidLeaf], host: &CpuId) -> Self {
-        let Description { revision, components, .. } = Description::of(guest);
-        if revision < Revision::V6 {
+        let description = Description::of(guest);
+        if description.revision < Revision::V6 {
             return HostLayout { leaves: guest.into(), missing: 0, shift: 0, allowed: !0 };
         }
-        let allowed = components & (LEGACY | cpuid::registers(host, STATE)[0]);
+        let (kept, _) = description.kept_state();
+        let is_software = cpuid::registers(host, MACHINE)[1] & SOFTWARE != 0;
+        let reachable = if is_software { kept } else { description.components };
+        let allowed = reachable & (LEGACY | cpuid::registers(host, STATE)[0]);
         let mut leaves = Vec::from_iter(guest.iter().copied().filter(|it| it.leaf != STATE));
         leaves.extend(cpuid::state_leaves(host, allowed));
-        HostLayout { shift: avx512_shift(&leaves), leaves, missing: components & !allowed, allowed }
+        HostLayout { shift: avx512_shift(&leaves), leaves, missing: kept & !allowed, allowed }
     }
 
     /// Converts an XSAVE area of this host.
@@ -105,7 +109,7 @@ mod tests {
                 .flat_map(|&at| [leaf(STATE, 5, 64, at), leaf(STATE, 6, 512, at + 64), leaf(STATE, 7, 1024, at + 576)]),
         );
         let mut host = CpuId::from_entries(&all).unwrap();
-        cpuid::complete(&mut host, lockstep_abi::cpu::host::SOFTWARE, Backend::Process);
+        cpuid::complete(&mut host, SOFTWARE, Backend::Process);
         host
     }
 

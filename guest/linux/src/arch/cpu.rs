@@ -16,7 +16,8 @@ pub struct Cpu {
     leaf7: u32,
     extended: u32,
     host: u32,
-    /// The components of the XSAVE state that programs can reach. Generated code may use more than it is told of.
+    /// The components of the XSAVE state that programs can reach on the host that booted the guest. Generated code may
+    /// use more than it is told of.
     pub components: u32,
     /// Bytes of an XSAVE area for them.
     pub state_bytes: u32,
@@ -58,7 +59,15 @@ pub fn get() -> Cpu {
 impl Cpu {
     /// Whether there is state beyond that of FXSAVE.
     pub fn has_xsave(&self) -> bool {
-        self.components != state::LEGACY
+        self.kept_state().0 != state::LEGACY
+    }
+
+    /// The components that the kernel saves for a thread, and the bytes for them.
+    pub fn kept_state(&self) -> (u32, u32) {
+        match self.host & host::KEEPS_ALL_STATE {
+            0 => (self.components, self.state_bytes),
+            _ => (state::ALL, state::AVX512_BYTES.end as u32),
+        }
     }
 
     /// Whether the guest was booted with hardware virtualisation. Without it, ring 3 has the host's control registers.

@@ -38,8 +38,17 @@ pub struct FloatState(RefCell<Box<[Line]>>);
 
 /// The bytes of a state.
 pub fn size() -> usize {
+    bytes_for(cpu::get().kept_state())
+}
+
+/// The bytes of a state that uses only the registers of the host that booted the guest.
+pub fn usual_size() -> usize {
     let cpu = cpu::get();
-    if cpu.has_xsave() { cpu.state_bytes as usize } else { LEGACY_BYTES }
+    bytes_for((cpu.components, cpu.state_bytes))
+}
+
+fn bytes_for((components, xsave_bytes): (u32, u32)) -> usize {
+    if components == state::LEGACY { LEGACY_BYTES } else { xsave_bytes as usize }
 }
 
 impl FloatState {
@@ -79,7 +88,7 @@ impl FloatState {
         unsafe {
             match cpu.has_xsave() {
                 true => {
-                    asm!("xsave64 [{}]", in(reg) bytes.as_mut_ptr(), in("eax") cpu.components, in("edx") 0, options(nostack))
+                    asm!("xsave64 [{}]", in(reg) bytes.as_mut_ptr(), in("eax") cpu.kept_state().0, in("edx") 0, options(nostack))
                 }
                 false => asm!("fxsave64 [{}]", in(reg) bytes.as_mut_ptr(), options(nostack)),
             }
@@ -113,7 +122,7 @@ impl FloatState {
         unsafe {
             match cpu.has_xsave() {
                 true => {
-                    asm!("xrstor64 [{}]", in(reg) bytes.as_ptr(), in("eax") cpu.components, in("edx") 0, clobber_abi("C"), options(nostack))
+                    asm!("xrstor64 [{}]", in(reg) bytes.as_ptr(), in("eax") cpu.kept_state().0, in("edx") 0, clobber_abi("C"), options(nostack))
                 }
                 false => asm!("fxrstor64 [{}]", in(reg) bytes.as_ptr(), clobber_abi("C"), options(nostack)),
             }
@@ -149,6 +158,13 @@ impl FloatState {
         self.hide_codes(stack);
     }
 
+    /// The components that a signal frame needs for this state, and their bytes. Signal stacks are small, so it has only
+    /// the [usual](usual_size) ones unless others are in use.
+    pub fn needed(&self) -> (u32, usize) {
+        let (cpu, in_use) = (cpu::get(), self.bytes().get(HEADER.start).map_or(0, |&byte| u32::from(byte)));
+        if in_use & !cpu.components == 0 { (cpu.components, usual_size()) } else { (cpu.kept_state().0, size()) }
+    }
+
     /// The exceptions of the x87, or else of SSE, that have occurred and are not masked: a bit for each.
     pub fn exceptions(&self, is_x87: bool) -> u16 {
         let bytes = self.bytes();
@@ -156,7 +172,7 @@ impl FloatState {
         0x3f & if is_x87 { status & !control } else { mxcsr & !(mxcsr >> 7) }
     }
 
-    /// Sets the state from a program's bytes: a whole state, or only that of FXSAVE.
+    /// Sets the state from a program's bytes: a whole state, or its beginning.
     pub fn set(&self, from: &[u8]) {
         let bytes = &mut *self.bytes();
         bytes.fill(0);

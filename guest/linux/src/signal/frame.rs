@@ -1,8 +1,9 @@
 //! The stack frame of signal handlers, in the layout of Linux: enters a handler, and returns from it.
 
+use alloc::vec::Vec;
+
 use linux_raw_sys::general::{SA_ONSTACK, SA_RESTORER, SIGSEGV};
 
-use crate::arch::cpu;
 use crate::arch::entry::Registers;
 use crate::arch::float::{self, LEGACY_BYTES, XMM};
 use crate::errno::{Answer, EFAULT};
@@ -62,7 +63,8 @@ pub fn push(thread: &Thread, action: &Action, sent: Sent, registers: &mut Regist
     let switched = stack.top(r.rsp).filter(|_| action.flags & u64::from(SA_ONSTACK) != 0);
     // Below the red zone.
     let top = switched.unwrap_or(r.rsp.wrapping_sub(128));
-    let float = (top.wrapping_sub(float::size() as u64 + 4)) & !63;
+    let state = float_bytes(thread, &r);
+    let float = top.wrapping_sub(state.len() as u64) & !63;
     let at = ((float.wrapping_sub(size_of::<SignalFrame>() as u64)) & !15).wrapping_sub(8);
     if (switched.is_some() || stack.is_in_use(r.rsp)) && !stack.holds(at) {
         return Err(EFAULT);
@@ -70,13 +72,13 @@ pub fn push(thread: &Thread, action: &Action, sent: Sent, registers: &mut Regist
     let mask = thread.blocked_before.get().unwrap_or(thread.blocked.get());
     let (trap, error) = thread.exception.get();
 
-    push_float(thread, &r, float)?;
+    user::put_bytes(float, state.len(), &state)?;
     user::put(
         at,
         SignalFrame {
             restorer: if action.flags & u64::from(SA_RESTORER) != 0 { action.restorer } else { 0 },
             // The stack segment's selector is valid, and there may be an XSAVE state.
-            flags: 6 | u64::from(cpu::get().has_xsave()),
+            flags: 6 | u64::from(state.len() > LEGACY_BYTES),
             link: 0,
             stack: stack.describe(r.rsp),
             machine: MachineContext {
@@ -128,28 +130,29 @@ pub fn push(thread: &Thread, action: &Action, sent: Sent, registers: &mut Regist
 const EXTENSION: usize = 464;
 const MAGIC: [u32; 2] = [0x4650_5853, 0x4650_5845];
 
-/// Writes the thread's floating-point and vector state to the frame.
-fn push_float(thread: &Thread, registers: &Registers, at: u64) -> Answer<()> {
+/// The thread's floating-point and vector state, as a frame has it.
+fn float_bytes(thread: &Thread, registers: &Registers) -> Vec<u8> {
     thread.float.save();
-    let mut bytes = thread.float.bytes().to_vec();
+    let (components, size) = thread.float.needed();
+    let mut bytes = thread.float.bytes()[..size].to_vec();
     for (place, value) in bytes[XMM].chunks_exact_mut(16).zip(registers.xmm) {
         place.copy_from_slice(&value.to_le_bytes());
     }
-    let (cpu, size) = (cpu::get(), bytes.len() as u32);
-    if cpu.has_xsave() {
-        let words = [MAGIC[0], size + 4, cpu.components, 0, size];
+    if size > LEGACY_BYTES {
+        let words = [MAGIC[0], size as u32 + 4, components, 0, size as u32];
         bytes[EXTENSION..][..20].copy_from_slice(words.map(u32::to_le_bytes).as_flattened());
         bytes.extend(MAGIC[1].to_le_bytes());
     }
-    user::put_bytes(at, bytes.len(), &bytes).map(drop)
+    bytes
 }
 
 /// Reads that state from the frame. As on Linux, a frame without the right words has only the state of FXSAVE.
 fn pop_float(thread: &Thread, registers: &mut Registers, at: u64) -> Answer<()> {
-    let ([magic, _, _, _, size], whole): ([u32; 5], _) = (user::get(at.wrapping_add(EXTENSION as u64))?, float::size());
-    let is_whole =
-        magic == MAGIC[0] && size as usize == whole && user::get(at.wrapping_add(size.into())) == Ok(MAGIC[1]);
-    let bytes = user::input(at, if is_whole { whole } else { LEGACY_BYTES })?;
+    let [magic, _, _, _, size]: [u32; 5] = user::get(at.wrapping_add(EXTENSION as u64))?;
+    let is_whole = magic == MAGIC[0]
+        && [float::usual_size(), float::size()].contains(&(size as usize))
+        && user::get(at.wrapping_add(size.into())) == Ok(MAGIC[1]);
+    let bytes = user::input(at, if is_whole { size as usize } else { LEGACY_BYTES })?;
     for (value, place) in registers.xmm.iter_mut().zip(bytes[XMM].chunks_exact(16)) {
         *value = u128::from_le_bytes(place.try_into().unwrap_or_default());
     }

@@ -260,7 +260,7 @@ impl Registers {
             let (number, [bytes, start, ..]) = (leaf.subleaf.filter(|it| (2..8).contains(it))?, leaf.registers);
             let place = start as usize..start as usize + bytes as usize;
             let fits = place.start >= xsave::HEADER.end && place.end <= XSAVE_BYTES;
-            (fits && self.description.components >> number & 1 == 1).then_some((1 << number, place))
+            (fits && self.description.kept_state().0 >> number & 1 == 1).then_some((1 << number, place))
         })
     }
 

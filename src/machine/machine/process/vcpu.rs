@@ -432,7 +432,7 @@ impl Processor for ProcessVcpu {
     }
 
     fn set_xcr0(&mut self, value: u64) -> Result<(), KvmError> {
-        if value & 1 == 0 || value & !u64::from(self.registers.description.components) != 0 {
+        if value & 1 == 0 || value & !u64::from(self.registers.description.kept_state().0) != 0 {
             return Err(KvmError::State("XCR0 has components that the guest has not"));
         }
         self.registers.xcr0 = value;

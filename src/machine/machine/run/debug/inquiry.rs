@@ -115,7 +115,7 @@ impl Machine {
 
     /// Whether programs can reach the registers of AVX.
     pub fn has_avx(&self) -> bool {
-        self.vcpu.description().has_xsave()
+        self.vcpu.description().components & lockstep_abi::cpu::state::AVX != 0
     }
 
     fn ask(&mut self, question: u64, process: u32, first: u64, second: u64) -> Result<Option<Vec<u8>>, Halt> {
