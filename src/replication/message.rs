@@ -358,9 +358,9 @@ impl fmt::Display for Refusal {
             Refusal::Cpu(Wanted { ours, theirs }) => {
                 write!(
                     f,
-                    "CPU kind `{theirs}` meets `{ours}`; a pair must have one kind: the same model, or the same vendor \
-                     with --allow-other-cpu on both hosts. Or boot the guest with --any-cpu, as agents do, and without \
-                     --release-on quorum"
+                    "CPU kind `{theirs}` meets `{ours}`; a pair must have one kind, unless the guest was booted with \
+                     `primary --any-cpu` or by agents, and without --release-on quorum. --allow-other-cpu on both hosts \
+                     takes any model of one vendor, at the risk of a divergence"
                 )
             }
             Refusal::Times { heartbeat_ns, timeout_ns } => {

@@ -75,6 +75,9 @@ fn another_model_is_a_backup_only_for_a_guest_that_takes_any() {
         let backup = Process::start("backup", command, None).unwrap();
         let Some(is_verified) = is_verified else {
             assert!(format!("{:#}", backup.succeeds().unwrap_err()).contains("--any-cpu"));
+            pair.side(0)
+                .hears("its refusal", |line| line.contains("refused a backup: CPU kind").then_some(()))
+                .unwrap();
             continue;
         };
         pair.consoles[1] = backup.control().unwrap();

@@ -327,6 +327,12 @@ impl RoleDriver for Driver<'_> {
                 if let Message::Heartbeat { guest_clock_ns, .. } = &mut envelope.message {
                     *guest_clock_ns = self.guest_clock_ns();
                 }
+                // A backup that finds this host busy only tries again.
+                if let Message::Refuse(refusal) = &envelope.message
+                    && **refusal != Refusal::Busy
+                {
+                    tracing::warn!("refused a backup: {refusal}");
+                }
                 self.broken |= !self.host.send(&envelope);
             }
             Action::SendBoot => {

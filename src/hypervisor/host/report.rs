@@ -158,6 +158,9 @@ pub(super) fn backup(host: &mut HostState, protocol: &backup::Backup, transfer: 
                  reaches?",
             host.peers.join(" or ")
         )),
+        State::Asking(_) if host.divergence.is_some() => {
+            Some(format!("one time-out, in which a living primary goes on alone, and then {}", arbiter_answer(host)))
+        }
         State::Taking(_) | State::Asking(_) => Some(arbiter_answer(host)),
         State::GoingLive => {
             let executed = host.guest.as_ref().and_then(Guest::incoming).map_or(0, |incoming| incoming.executed().0);

@@ -58,7 +58,8 @@ pub struct PrimaryArgs {
     start_alone: bool,
     /// Take backups with any processor and back end. They need release 0.6, and the instruction sets of --cpu
     ///
-    /// With a backup that differs from this host, the pair works as with --verify-outputs.
+    /// With a backup that differs from this host, the pair works as with --verify-outputs, unless both hosts have
+    /// --allow-other-cpu.
     #[arg(long, conflicts_with_all = ["kernel", "previous_machine"])]
     any_cpu: bool,
     /// How the backup gets the state of the guest: `replay`, `checkpoint=MS` with the time between two checkpoints, or

@@ -69,7 +69,7 @@ impl Driver<'_> {
         if self.role.skipped_to.is_none() && !self.verified_log().is_some_and(|log| log.has_diverged()) {
             return Ok(entries);
         }
-        tracing::warn!(entries, "cut the log: the guest goes on without its last entries");
+        tracing::warn!("cut the log: the guest goes on without the entries from number {entries} on");
         if self.host.divergence.take().is_some() {
             let suspect = self.host.guest.as_ref().and_then(|guest| guest.safe_mode.suspect());
             self.host.control.report_own_divergence(suspect.unwrap_or_else(|| "the cause is not known".into()));

@@ -117,7 +117,10 @@ impl PairArgs {
         let addresses = [control.local_addr()?, listener.local_addr()?].map(|address| reachable(address, &others));
         let me = Identity::new(vm, number, &host, &cpu.to_string())?.knowing_early_writes().at(addresses[0].clone());
         let me = me.allowing_other_cpu(self.allow_other_cpu);
-        let advice = format!("lockstep backup --name {vm} --arbiter {} --primary {}", self.arbiter, addresses[1]);
+        let mut advice = format!("lockstep backup --name {vm} --arbiter {} --primary {}", self.arbiter, addresses[1]);
+        // The other host may have other names for them.
+        advice.extend(plugged.0.as_ref().map(|_| " --net SPEC"));
+        advice.extend(plugged.1.as_ref().map(|_| " --disk SPEC"));
         if let (Some(port), Some(sessions)) = (&plugged.0, &sessions) {
             port.set_directory(lockstep_cluster::operations::networks::directory(vm, sessions.clone()));
             #[cfg(feature = "arbiter")]
