@@ -43,7 +43,6 @@ pub mod primary;
 mod released;
 
 use lockstep_arbiter::{Claim, MAX_NAME, is_name};
-use lockstep_machine::machine::divergence::Divergence;
 use message::{Goodbye, Refusal};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -374,7 +373,6 @@ impl fmt::Display for Suspicion {
         match self {
             Suspicion::Silence { silence_ns } => write!(f, "nothing received for {} ms", silence_ns / 1_000_000),
             Suspicion::Closed => write!(f, "the connection was closed"),
-            Suspicion::Diverged { text, .. } if text.starts_with(Divergence::PREFIX) => write!(f, "the backup {text}"),
             Suspicion::Diverged { entry, text } => write!(f, "the backup diverged at entry {entry}: {text}"),
             Suspicion::Refused(refusal) => write!(f, "the other host refused: {refusal}"),
             Suspicion::Left(Goodbye::Ended { entries }) => write!(f, "the guest ended after {entries} entries"),
@@ -457,7 +455,6 @@ impl fmt::Display for StopReason {
             ),
             StopReason::Refused(refusal) => write!(f, "the other host refused: {refusal}"),
             StopReason::Mismatch(refusal) => write!(f, "the two hosts do not match: {refusal}"),
-            StopReason::Diverged { text, .. } if text.starts_with(Divergence::PREFIX) => f.write_str(text),
             StopReason::Diverged { entry, text } => write!(f, "diverged at entry {entry}: {text}"),
             StopReason::Operator => write!(f, "stopped by the operator"),
         }
