@@ -49,14 +49,11 @@ fn instructions<'a>(image: &'a Image, function: &Function) -> impl Iterator<Item
 }
 
 /// Checks all patches and stubs of a file, and returns the result for further checks.
-fn check(name: &str) -> Option<Rewritten> {
-    let Ok(file) = fs::read(name) else {
-        println!("{name} is not here");
-        return None;
-    };
+fn check(name: &str) -> Rewritten {
+    let file = fs::read(name).expect(name);
     let rewritten = check_file(name, &file);
     assert_eq!(checker::places::missed(&file, &rewritten.patches), [], "{name}");
-    Some(rewritten)
+    rewritten
 }
 
 /// All functions of an image, and what is found in them.
@@ -229,14 +226,14 @@ fn a_jump_to_a_transcendental_instruction_without_room_leads_to_a_stub() {
         check_file("shortcut", &compiled(&format!("int main(void) {{ __asm__(\"{code}\"); }}"))).patches.len()
     };
     assert_eq!(patches("fyl2x"), patches("fabs") + 2, "its invalid opcode, and a detour");
-    check("/lib/x86_64-linux-gnu/libm.so.6").expect("libm");
+    check("/lib/x86_64-linux-gnu/libm.so.6");
 }
 
 #[test]
 fn real_files() {
-    let libc = check("/lib/x86_64-linux-gnu/libc.so.6").expect("libc").statistics;
+    let libc = check("/lib/x86_64-linux-gnu/libc.so.6").statistics;
     assert!(libc.system_calls > 400 && libc.system_calls_left < 20, "{libc:?}");
-    let linker = check("/lib64/ld-linux-x86-64.so.2").expect("ld.so").statistics;
+    let linker = check("/lib64/ld-linux-x86-64.so.2").statistics;
     assert!(linker.trapped > 0, "ld.so reads the time stamp counter: {linker:?}");
     for name in [
         "/bin/bash",
@@ -244,9 +241,8 @@ fn real_files() {
         "/usr/lib/x86_64-linux-gnu/libcrypto.so.3",
         "/usr/lib/x86_64-linux-gnu/libstdc++.so.6",
     ] {
-        if let Some(Rewritten { statistics, .. }) = check(name) {
-            assert!(statistics.safepoints > 5 * statistics.safepoints_left, "{name}: {statistics:?}");
-        }
+        let statistics = check(name).statistics;
+        assert!(statistics.safepoints > 5 * statistics.safepoints_left, "{name}: {statistics:?}");
     }
 }
 
@@ -284,7 +280,7 @@ fn files_without_unwind_tables() {
 /// A program that the C linker has linked has no section for its table.
 #[test]
 fn go_program_without_a_section() {
-    let Ok(file) = fs::read("/usr/bin/etcd") else { return println!("etcd is not here") };
+    let file = fs::read("/usr/bin/etcd").expect("etcd is installed");
     let mut image = Image::read(&file).expect("a good file");
     let expected = functions::find(&image);
     image.go_table = None;
@@ -294,16 +290,15 @@ fn go_program_without_a_section() {
 /// A Go program has its own table of functions.
 #[test]
 fn go_program() {
-    if let Some(Rewritten { statistics, .. }) = check("/usr/bin/etcd") {
-        assert!(statistics.functions > 10_000 && statistics.system_calls > 5, "{statistics:?}");
-        assert!(statistics.unreadable_functions > 0, "its build ID looks like a function: {statistics:?}");
-    }
+    let statistics = check("/usr/bin/etcd").statistics;
+    assert!(statistics.functions > 10_000 && statistics.system_calls > 5, "{statistics:?}");
+    assert!(statistics.unreadable_functions > 0, "its build ID looks like a function: {statistics:?}");
 }
 
 /// Since Go 1.26, the table does not say where the code starts. This gives an older program that layout.
 #[test]
 fn go_program_with_a_module_section() {
-    let Ok(mut file) = fs::read("/usr/bin/etcd") else { return println!("etcd is not here") };
+    let mut file = fs::read("/usr/bin/etcd").expect("etcd is installed");
     let image = Image::read(&file).expect("a good file");
     let (expected, table) = (functions::find(&image), image.go_table.expect("a table"));
     // The runtime's description of the module begins with the table's address.
