@@ -3,7 +3,6 @@
 //! The pair survives all that a pair with a register file survives, and also the loss of its primary together with any
 //! one of the servers. While no server can be reached, a healthy pair continues to run, and no host goes on alone.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use lockstep::testbed::ensemble::{Arbiters, Kind};
@@ -19,13 +18,6 @@ enum Arbiter {
     File,
     ZooKeeper(Arbiters),
     Etcd(Etcd),
-}
-
-/// Only one ensemble runs at a time.
-static TURN: Mutex<()> = Mutex::new(());
-
-fn turn() -> MutexGuard<'static, ()> {
-    TURN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Arbiter {
@@ -138,25 +130,21 @@ const DOUBLES: [Double; 5] =
 
 #[test]
 fn with_a_register_file() {
-    let _turn = turn();
     survives(&mut Arbiter::File, &[Double::Nothing]);
 }
 
 #[test]
 fn with_a_zookeeper_ensemble() {
-    let _turn = turn();
     survives(&mut Arbiter::ZooKeeper(Arbiters::start(Kind::Debian, 3).unwrap()), &DOUBLES);
 }
 
 #[test]
 fn with_our_own_arbiters() {
-    let _turn = turn();
     survives(&mut Arbiter::ZooKeeper(Arbiters::start(Kind::Lockstep, 3).unwrap()), &DOUBLES);
 }
 
 #[test]
 fn with_an_etcd_cluster() {
-    let _turn = turn();
     survives(&mut Arbiter::Etcd(Etcd::start(3)), &DOUBLES);
 }
 
@@ -201,18 +189,15 @@ fn is_needed_only_to_go_on_alone(mut arbiter: Arbiter) {
 
 #[test]
 fn a_zookeeper_ensemble_is_needed_only_to_go_on_alone() {
-    let _turn = turn();
     is_needed_only_to_go_on_alone(Arbiter::ZooKeeper(Arbiters::start(Kind::Debian, 3).unwrap()));
 }
 
 #[test]
 fn our_own_arbiters_are_needed_only_to_go_on_alone() {
-    let _turn = turn();
     is_needed_only_to_go_on_alone(Arbiter::ZooKeeper(Arbiters::start(Kind::Lockstep, 3).unwrap()));
 }
 
 #[test]
 fn an_etcd_cluster_is_needed_only_to_go_on_alone() {
-    let _turn = turn();
     is_needed_only_to_go_on_alone(Arbiter::Etcd(Etcd::start(3)));
 }

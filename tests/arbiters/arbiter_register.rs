@@ -204,6 +204,7 @@ fn stopped_claimant(directory: &Path, expected: u64, stop_at: u64) -> Option<Chi
             "--exact",
             "arbiter_register::a_claimant_claims_the_generation_after_the_one_it_was_told",
             "--nocapture",
+            "--quiet",
         ])
         .env("CLAIMANT_DIRECTORY", directory)
         .env("CLAIMANT_EXPECTED", expected.to_string())

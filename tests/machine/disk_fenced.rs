@@ -6,7 +6,6 @@
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::disk::host::{self, Host, spec};
@@ -35,13 +34,6 @@ fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Only one test runs at a time: a process that is being started briefly holds the locks of images that other tests
-/// have open.
-fn turn() -> MutexGuard<'static, ()> {
-    static TURN: Mutex<()> = Mutex::new(());
-    TURN.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The old primary's pending changes: every kind, each on its own sectors.
 fn changes() -> Vec<Operation> {
     vec![
@@ -66,7 +58,6 @@ fn over_them() -> Vec<Operation> {
 /// Without its environment variable, it is not stopped.
 #[test]
 fn a_primary_with_released_changes() {
-    let _turn = turn();
     let own = host::directory();
     let image = std::env::var("SLEEPER_IMAGE").ok();
     let path = image.clone().map_or_else(|| host::image(own.path(), "a.img", 128), Into::into);
@@ -97,7 +88,7 @@ fn a_primary_with_released_changes() {
 
 fn sleeper(image: &Path) -> Child {
     let child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "disk_fenced::a_primary_with_released_changes", "--nocapture"])
+        .args(["--exact", "disk_fenced::a_primary_with_released_changes", "--nocapture", "--quiet"])
         .env("SLEEPER_IMAGE", image)
         .stdout(Stdio::piped())
         .spawn()
@@ -109,7 +100,6 @@ fn sleeper(image: &Path) -> Child {
 
 #[test]
 fn a_primary_stopped_with_released_changes_makes_none_of_them_when_its_survivor_is_live() {
-    let _turn = turn();
     for round in 0..4 {
         let directory = host::directory();
         let path = host::image(directory.path(), "a.img", 128);
@@ -140,7 +130,6 @@ fn a_primary_stopped_with_released_changes_makes_none_of_them_when_its_survivor_
 
 #[test]
 fn who_comes_too_late_with_his_stamp_takes_nothing_from_whoever_is_live() {
-    let _turn = turn();
     let directory = host::directory();
     let path = host::image(directory.path(), "a.img", 128);
     let (old, successor) = (Host::open(&path, SHARED).unwrap(), Host::open(&path, SHARED).unwrap());
@@ -175,7 +164,6 @@ fn who_comes_too_late_with_his_stamp_takes_nothing_from_whoever_is_live() {
 
 #[test]
 fn changes_wait_for_a_stamp_that_cannot_be_put_and_reads_do_not() {
-    let _turn = turn();
     let directory = host::directory();
     let path = host::image(directory.path(), "a.img", 128);
     let stamps = directory.path().join("stamps");
@@ -203,7 +191,6 @@ fn changes_wait_for_a_stamp_that_cannot_be_put_and_reads_do_not() {
 
 #[test]
 fn an_image_that_is_no_longer_shared_has_one_stamp_that_says_the_same() {
-    let _turn = turn();
     let directory = host::directory();
     let path = host::image(directory.path(), "a.img", 128);
     let stamp = directory.path().join("a.img.lockstep");
@@ -240,7 +227,6 @@ fn an_image_that_is_no_longer_shared_has_one_stamp_that_says_the_same() {
 
 #[test]
 fn a_damaged_newest_stamp_is_not_passed_over() {
-    let _turn = turn();
     let directory = host::directory();
     let path = host::image(directory.path(), "a.img", 128);
     let disk = Host::open(&path, SHARED).unwrap();

@@ -6,7 +6,7 @@
 //! before the replay. `LOCKSTEP_ROUNDS=n` sets the number of rounds, and `LOCKSTEP_SEED` repeats a run.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use lockstep::execution::{Disk, NoDisk};
@@ -23,12 +23,6 @@ use support::recording::process::{lockstep, path, text};
 fn number(variable: &str) -> Option<u64> {
     let value = std::env::var(variable).ok()?;
     Some(value.parse().unwrap_or_else(|_| panic!("{variable} is no number: {value}")))
-}
-
-/// Only one test runs at a time, because each puts enough load on the host.
-fn alone() -> impl Drop {
-    static ALONE: Mutex<()> = Mutex::new(());
-    ALONE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn stress_test(seed: u64, operations: u64, faults: bool) -> Boot {
@@ -96,7 +90,6 @@ fn replays(log: &Path, what: &str, recorded: &Ran, disk: Arc<dyn Disk>) -> Vec<E
 
 #[test]
 fn the_stress_test_of_a_disk_replays_without_the_disk_to_the_same_end() {
-    let _alone = alone();
     let seed = support::seed();
     let rounds = number("LOCKSTEP_ROUNDS").unwrap_or(12);
     println!("LOCKSTEP_ROUNDS={rounds}");
@@ -143,7 +136,6 @@ fn the_stress_test_of_a_disk_replays_without_the_disk_to_the_same_end() {
 /// is detected.
 #[test]
 fn a_replay_that_reads_by_itself_comes_to_the_same_end() {
-    let _alone = alone();
     let directory = tempfile::tempdir().expect("a directory");
     let log = directory.path().join("log");
     let seed = support::seed();
@@ -194,7 +186,6 @@ fn changed(all: bool, change: impl Fn(&mut Completions) -> bool) -> Ran {
 /// A changed result must change the execution. Otherwise the equal replays above would prove nothing.
 #[test]
 fn another_answer_of_the_disk_is_another_execution() {
-    let _alone = alone();
     // Change one byte of every read, because the guest does not check every sector.
     let other_bytes = changed(true, |completions| {
         completions.iter_mut().fold(false, |any, completion| match &mut completion.outcome {
@@ -223,7 +214,6 @@ fn another_answer_of_the_disk_is_another_execution() {
 /// Runs the programs with a disk image. The replay only needs the log.
 #[test]
 fn a_recording_with_an_image_replays_when_the_image_is_gone() {
-    let _alone = alone();
     let directory = tempfile::tempdir().expect("a directory");
     let (image, log) = (directory.path().join("image"), directory.path().join("log"));
     for round in 0..number("LOCKSTEP_ROUNDS").unwrap_or(12).div_ceil(4) {

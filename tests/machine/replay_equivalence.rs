@@ -7,8 +7,8 @@
 //! repeats a run. A failed round keeps its log and prints the command that replays it.
 
 use std::path::Path;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -133,9 +133,6 @@ fn try_round(directory: &Path, name: &str, round: &Round, totals: &Mutex<Totals>
 
 /// Runs rounds on as many threads as there are cores, so that they are also the load on the host.
 fn try_rounds(what: &str, rounds: u64, choose: impl Fn(u64, u64) -> Round + Sync) -> Totals {
-    // Only one test runs at a time, because its rounds put enough load on the host.
-    static ALONE: Mutex<()> = Mutex::new(());
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let seed = support::seed();
     println!("{what}: LOCKSTEP_ROUNDS={rounds}");
     let directory = tempfile::tempdir().expect("a directory");

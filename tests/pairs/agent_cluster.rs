@@ -1,7 +1,5 @@
 //! A cluster of real agents on loopback, for the tests of agents.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use lockstep::cluster::view::View;
 use lockstep::testbed::agents::Agents;
 use serde_json::Value;
@@ -9,12 +7,8 @@ use support::eventually;
 
 pub const HOSTS: [&str; 3] = ["alpha", "beta", "gamma"];
 
-/// Only one cluster runs at a time: several on two processors would mostly test the scheduler.
-static TURN: Mutex<()> = Mutex::new(());
-
 pub struct Cluster {
     pub agents: Agents,
-    _turn: MutexGuard<'static, ()>,
 }
 
 impl Drop for Cluster {
@@ -29,15 +23,13 @@ impl Cluster {
     /// Starts `arbiters` arbiters and an agent on each host.
     #[track_caller]
     pub fn start(arbiters: usize, capacity_mib: u64) -> Cluster {
-        let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-        Cluster { agents: Agents::start(arbiters, &HOSTS, capacity_mib).unwrap(), _turn: turn }
+        Cluster { agents: Agents::start(arbiters, &HOSTS, capacity_mib).unwrap() }
     }
 
     /// Starts an arbiter and an agent on each of these hosts.
     #[track_caller]
     pub fn of(hosts: &[&'static str], capacity_mib: u64) -> Cluster {
-        let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-        Cluster { agents: Agents::start(1, hosts, capacity_mib).unwrap(), _turn: turn }
+        Cluster { agents: Agents::start(1, hosts, capacity_mib).unwrap() }
     }
 
     /// Runs a command that must succeed, and returns its output.

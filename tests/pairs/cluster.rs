@@ -5,7 +5,7 @@
 //! pair.
 
 use std::process::{Command, Output};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use lockstep::arbiter::uri::ArbiterUri;
@@ -26,22 +26,18 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use zookeeper_client as zk;
 
-static TURN: Mutex<()> = Mutex::new(());
-
 /// An ensemble, and a client that reads the records without lockstep's code.
 struct Ensemble {
     servers: Arbiters,
     runtime: Handle,
     client: zk::Client,
-    _turn: MutexGuard<'static, ()>,
 }
 
 impl Ensemble {
     fn of(kind: Kind, count: usize) -> Self {
-        let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
         let (servers, runtime) = (Arbiters::start(kind, count).unwrap(), background());
         let client = runtime.block_on(zk::Client::connect(&servers.addresses())).unwrap();
-        Ensemble { servers, runtime, client, _turn: turn }
+        Ensemble { servers, runtime, client }
     }
 
     fn uri(&self) -> String {

@@ -8,7 +8,6 @@
 //! all pairs, and many sequences. `LOCKSTEP_CASE="TEXT|TEXT"` runs only the cases whose names contain one of these
 //! texts.
 
-use support::pair::turn;
 use support::{Random, count_from, seed};
 
 use crate::matrix::case::{Case, Matrix, Row};
@@ -71,7 +70,6 @@ fn cases(random: &mut Random) -> Vec<Case> {
 
 #[test]
 fn whatever_fails_one_host_speaks_and_protection_is_restored() {
-    let _turn = turn();
     let seed = seed();
     let mut random = Random::new(seed);
     let cases = cases(&mut random);

@@ -14,7 +14,7 @@ use lockstep::log::entry::Body;
 use lockstep::machine::blocks::Outcome;
 use lockstep::testbed::process::Process;
 use support::disk_pair::{self, DISKS, DiskPair, Disks};
-use support::pair::{Setup, turn};
+use support::pair::Setup;
 use support::recording::machine::read_log;
 use support::{Random, count_from, eventually, seed};
 
@@ -115,7 +115,6 @@ impl Drop for Small {
 
 #[test]
 fn a_full_file_system_is_an_error_in_the_log_and_replays_without_the_image() {
-    let _turn = turn();
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
     let small = Small::mount(directory.path().join("small"));
     let (file, log) = (small.0.join("disk.img"), directory.path().join("full.lslog"));

@@ -14,7 +14,7 @@ use support::console::reports;
 use support::disk_pair::{DiskPair, Disks, image};
 use support::linux::busybox_image;
 use support::net::crowd::Crowd;
-use support::pair::{Pair, Setup, turn};
+use support::pair::{Pair, Setup};
 use support::recording::process::{lockstep, path, text};
 use support::{Random, eventually, seed};
 
@@ -53,7 +53,7 @@ busybox kill -ABRT $$";
 
 #[test]
 fn crashes_are_saved_and_other_deaths_and_loops_are_not() {
-    let (_turn, files) = (turn(), tempfile::tempdir().unwrap());
+    let files = tempfile::tempdir().unwrap();
     let (root, directory) = (busybox_image(files.path(), "root", &[("crashes", CRASHES)]), files.path().join("saved"));
     let keep = format!("--keep-last 1s --recordings {}", path(&directory));
     let health = "--health-cmd false --health-interval 500ms --health-retries 1";
@@ -75,7 +75,7 @@ fn crashes_are_saved_and_other_deaths_and_loops_are_not() {
 
 #[test]
 fn the_log_and_the_directory_stay_within_their_limits() {
-    let (_turn, files) = (turn(), tempfile::tempdir().unwrap());
+    let files = tempfile::tempdir().unwrap();
     let (disk, directory) = (files.path().join("disk"), files.path().join("saved"));
     image(&disk);
     let keep = format!("--keep-last 1h --keep-log 8M --keep-recordings 2 --recordings {}", path(&directory));

@@ -8,7 +8,6 @@ use lockstep::testbed::site::Site;
 use lockstep::testbed::store::Store;
 use support::console::status;
 use support::eventually;
-use support::pair::turn;
 
 /// Runs `lockstep keys`. A program with the name `ssh` beside the keys stands for the other hosts.
 fn keys(directory: &Path, arguments: &str) {
@@ -20,7 +19,6 @@ fn keys(directory: &Path, arguments: &str) {
 
 #[test]
 fn nbd_clients_on_other_hosts_need_keys() {
-    let _turn = turn();
     let site = Site::new(1, 3).unwrap();
     let store = Store::start(Some(&site), tempfile::tempdir().unwrap(), "1M").unwrap();
     let qemu_img = |arguments: &str| run(&format!("ip netns exec {} qemu-img info {arguments}", site.host(0)));
@@ -34,7 +32,6 @@ fn nbd_clients_on_other_hosts_need_keys() {
 fn a_host_of_another_site_is_refused_and_the_next_one_joins() {
     use std::os::unix::fs::PermissionsExt;
 
-    let _turn = turn();
     let site = Site::new(2, 0).unwrap();
     let vm = Vm::new([0, 1].map(|host| Host::of(&site, host)), words("--memory 32 --guest shell")).unwrap();
     let mut primary = vm.primary(&vm.hosts[0], &["--start-alone"]).unwrap();

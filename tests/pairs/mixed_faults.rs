@@ -8,7 +8,6 @@ use std::time::{Instant, SystemTime};
 use lockstep::testbed::process::{program, run};
 use lockstep::testbed::site::NAMES;
 use support::linux::redis_image;
-use support::pair::turn;
 use support::{Random, count_from, eventually};
 
 use crate::matrix::cluster::{Cluster, VM, protect};
@@ -30,7 +29,6 @@ fn report(what: std::fmt::Arguments) {
 
 #[test]
 fn no_acknowledged_byte_is_lost_and_the_cluster_heals() {
-    let _turn = turn();
     let (seed, faults) = (count_from("LOCKSTEP_SEED", SEED), count_from("LOCKSTEP_FAULTS", 6));
     println!("LOCKSTEP_SEED={seed}");
     let mut random = Random::new(seed);

@@ -12,7 +12,7 @@ use nix::libc::linger;
 use nix::sys::socket::{setsockopt, sockopt};
 use support::net::open;
 use support::net::start;
-use support::pair::{Setup, turn};
+use support::pair::Setup;
 use support::{PATIENCE, eventually};
 
 /// A guest that serves Redis clients, and a client connection.
@@ -29,7 +29,6 @@ fn serving(site: &Site, card: &str) -> (Process, Connection) {
 
 #[test]
 fn long_answers_arrive_behind_a_link_with_short_packets() {
-    let _turn = turn();
     let site = Site::new(2, 0).unwrap();
     let host = site.host(0);
     for device in ["guests", "tap0"] {
@@ -45,7 +44,6 @@ fn long_answers_arrive_behind_a_link_with_short_packets() {
 #[test]
 fn a_client_writes_a_million_requests_before_it_reads() {
     const REQUESTS: usize = 1_000_000;
-    let _turn = turn();
     let site = Site::new(2, 0).unwrap();
     let (_guest, client) = serving(&site, "");
     let mut stream = client.socket().expect("its socket");
@@ -59,7 +57,6 @@ fn a_client_writes_a_million_requests_before_it_reads() {
 /// Connections that are closed before the server accepts them use no resources, however many there are.
 #[test]
 fn clients_that_reset_their_connections_at_once_leave_room_for_others() {
-    let _turn = turn();
     let site = Site::new(2, 0).unwrap();
     let (_guest, _idle) = serving(&site, "");
     for _ in 0..1000 {
@@ -84,7 +81,6 @@ router.sendto(message, ('ff02::1', 0, 0, socket.if_nametoindex('guests')))
 
 #[test]
 fn a_server_is_reached_by_ipv6_where_a_router_announces_it() {
-    let _turn = turn();
     let site = Site::new(2, 0).unwrap();
     let client = site.client();
     run(&format!("ip -n {client} address add 2001:db8:9::1/64 dev guests nodad")).unwrap();
@@ -103,7 +99,6 @@ fn a_server_is_reached_by_ipv6_where_a_router_announces_it() {
 /// Simultaneous connections are all served, even if no other event follows.
 #[test]
 fn clients_that_connect_at_once_are_all_served() {
-    let _turn = turn();
     let site = Site::new(2, 0).unwrap();
     let (_guest, _idle) = serving(&site, "");
     let namespace = site.client();

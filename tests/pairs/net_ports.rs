@@ -15,7 +15,7 @@ use lockstep::testbed::site::{CLIENT, Machine, NAMES, Site, Visit, arbiter_addre
 use nix::sys::signal::Signal;
 use support::linux::{image_with, redis_image};
 use support::net::crowd::Crowd;
-use support::pair::{Pair, Setup, lost, turn};
+use support::pair::{Pair, Setup, lost};
 use support::{Random, count_from, eventually, seed};
 
 /// A guest that runs `servers/ports.py`.
@@ -90,7 +90,7 @@ fn serve_names(socket: UdpSocket) {
 
 #[test]
 fn a_guest_alone_has_ports_connections_and_names() {
-    let (_turn, site, directory) = (turn(), Site::new(1, 0).unwrap(), tempfile::tempdir().unwrap());
+    let (site, directory) = (Site::new(1, 0).unwrap(), tempfile::tempdir().unwrap());
     let _visit = Visit::to(&site.client()).unwrap();
     let (names, _private) =
         site.host(0).within(|| (udp(("127.0.0.53", 53)), TcpListener::bind("0.0.0.0:81").unwrap())).unwrap();
@@ -276,7 +276,7 @@ fn forwarded_connections_go_through_the_backup_while_the_path_to_the_primary_is_
 /// The site's client is the router. The routed address is used from a machine behind it.
 #[test]
 fn a_cluster_opens_ports_on_every_host_and_moves_a_routed_address() {
-    let (_turn, site, directory) = (turn(), Site::new(3, 2).unwrap(), tempfile::tempdir().unwrap());
+    let (site, directory) = (Site::new(3, 2).unwrap(), tempfile::tempdir().unwrap());
     let (router, behind) = (site.client(), site.namespace(Machine::Arbiter(1)));
     for line in [
         format!("link add inner netns {router} type veth peer name outer netns {behind}"),

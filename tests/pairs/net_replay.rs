@@ -15,7 +15,7 @@ use support::disk_pair::volume;
 use support::linux::redis_image;
 use support::net::open;
 use support::net::start;
-use support::pair::{Setup, turn};
+use support::pair::Setup;
 use support::recording;
 use support::recording::machine::{read_log, write_log};
 use support::{Random, count_from, eventually, seed};
@@ -137,7 +137,6 @@ fn load(random: &mut Random, number: u64) -> Vec<String> {
 fn a_recorded_server_replays_with_all_digests_equal() {
     let seed = seed();
     let mut random = Random::new(seed);
-    let _turn = turn();
     let directory = tempfile::tempdir().expect("a directory");
     let loads = count_from("LOCKSTEP_LOADS", 2);
     for number in 0..loads {
@@ -170,7 +169,6 @@ fn a_recorded_server_replays_with_all_digests_equal() {
 /// The replay of a server with its data on a disk needs neither the image nor the network.
 #[test]
 fn a_recorded_server_with_a_disk_replays_without_it() {
-    let _turn = turn();
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
     let (log, disk) = (directory.path().join("redis.log"), directory.path().join("disk.img"));
     volume(&disk);
@@ -188,7 +186,6 @@ fn a_recorded_server_with_a_disk_replays_without_it() {
 /// server waits for more.
 #[test]
 fn a_recorded_server_goes_on_in_another_machine() {
-    let _turn = turn();
     let directory = tempfile::tempdir().expect("a directory");
     let log = directory.path().join("redis.log");
     let recorder = Recorder::start(&log);
@@ -210,7 +207,6 @@ fn a_recorded_server_goes_on_in_another_machine() {
 /// overwritten before the next digest.
 #[test]
 fn another_packet_is_another_execution() {
-    let _turn = turn();
     let directory = tempfile::tempdir().expect("a directory");
     let log = directory.path().join("redis.log");
     let recorder = Recorder::start(&log);

@@ -60,7 +60,6 @@ impl Hosts {
 
 /// Boots the guest on `first`. Then each host fails once.
 fn fails_over_both_ways(first: usize) {
-    let _turn = support::pair::turn();
     let hosts = Hosts { site: Site::new(2, 0).unwrap(), files: tempfile::tempdir().unwrap() };
     let (address, data) = (Hosts::address(REAL), hosts.files.path().join("arbiter"));
     let arbiter = format!("arbiter --insecure-plaintext --id 1 --peers 1={address}:2888 --data {}", data.display());

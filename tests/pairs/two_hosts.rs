@@ -3,7 +3,6 @@
 //! lossy link. There are never two live hosts.
 
 use std::process::Command;
-use std::sync::MutexGuard;
 use std::time::Duration;
 
 use lockstep::testbed::keys;
@@ -11,7 +10,7 @@ use lockstep::testbed::process::{Process, program};
 use lockstep::testbed::site::Namespace;
 use support::console::{Console, status};
 use support::load::{Job, Load};
-use support::pair::{lost, turn};
+use support::pair::lost;
 use support::{Random, eventually, seed};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/two-hosts");
@@ -20,7 +19,6 @@ const CONSOLES: [&str; 2] = ["10.77.2.1:7701", "10.77.2.2:7701"];
 /// Two hosts and a client's namespace. They are removed at the end of the test.
 struct Hosts {
     id: String,
-    _turn: MutexGuard<'static, ()>,
 }
 
 impl Hosts {
@@ -28,8 +26,7 @@ impl Hosts {
     fn up() -> Hosts {
         assert!(nix::unistd::geteuid().is_root(), "this test makes network namespaces and needs root");
         keys::provide().unwrap();
-        let turn = turn();
-        let hosts = Hosts { id: format!("t{:05}", std::process::id() % 100_000), _turn: turn };
+        let hosts = Hosts { id: format!("t{:05}", std::process::id() % 100_000) };
         hosts.tell("up");
         hosts
     }

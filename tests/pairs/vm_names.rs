@@ -5,7 +5,7 @@
 use std::path::Path;
 use support::eventually;
 use support::load::Job;
-use support::pair::{Pair, Setup, turn};
+use support::pair::{Pair, Setup};
 
 use lockstep::console::status::RegisterStatus;
 use lockstep::testbed::ensemble::{Arbiters, Kind};
@@ -44,7 +44,6 @@ fn a_name_under_which_a_vm_runs_is_refused_and_whoever_loses_it_says_so() {
 
 #[test]
 fn of_two_primaries_that_wait_under_one_name_one_boots() {
-    let _turn = turn();
     let vm = Vm::loopback("").unwrap();
     let mut first = vm.primary(&Host::loopback("first"), &[]).unwrap();
     let channel = first.channel().unwrap();

@@ -11,7 +11,7 @@ use lockstep::testbed::process::Process;
 use lockstep::testbed::store::address;
 use support::eventually;
 use support::linux::{compiled_image, is_software};
-use support::pair::{Pair, Setup, turn};
+use support::pair::{Pair, Setup};
 use support::web::{ask, browse, get, json, site};
 
 /// The kinds of a VM's events, the oldest first.
@@ -110,7 +110,6 @@ fn a_process_that_is_stopped_answers_the_requests_that_have_begun() {
 
 #[test]
 fn every_daemon_tells_how_it_is() {
-    let _turn = turn();
     let files = tempfile::tempdir().unwrap();
     let start = |name: &str, options: String| {
         let data = files.path().join(name).display().to_string();

@@ -14,7 +14,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use support::pair::turn;
 use support::{PATIENCE, count_from};
 
 use catalogue::{Service, service, services};
@@ -28,7 +27,6 @@ fn patience() -> Duration {
 
 /// Tries a service with this host's own packages: a program, and one more file or directory.
 fn of_this_host(service: &Service, program: &str, added: &str) -> Verdicts {
-    let _turn = turn();
     let files = Files { directory: "/".into(), image: support::linux::image_with(program, added).into() };
     let directory = tempfile::tempdir().expect("a directory");
     trial::protected(service, &files, &directory.path().join("log")).unwrap()

@@ -15,7 +15,7 @@ fn changes(store: &Store) -> Vec<String> {
 #[test]
 fn one_cut_link_costs_one_copy_and_the_nodes_say_why() {
     let site = Site::new(0, 3).unwrap();
-    let (_turn, store) = start(Some(&site), "1M");
+    let store = start(Some(&site), "1M");
     store.has_copies(3).unwrap();
     let before = changes(&store);
     // Isolated ports reach only the others.

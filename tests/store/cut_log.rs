@@ -60,7 +60,7 @@ fn hears(vm: &Logged, text: &str) {
 
 #[test]
 fn a_restore_continues_the_host_that_has_cut_the_log() {
-    let ((_turn, store), directory) = (nodes::start(None, "16M"), tempfile::tempdir().unwrap());
+    let (store, directory) = (nodes::start(None, "16M"), tempfile::tempdir().unwrap());
     let (mut vm, console) = start(&store, &directory);
     for letter in std::iter::repeat_n(b'v', kills(1) as usize).chain([b'm']) {
         vm.joins();
@@ -81,7 +81,7 @@ fn a_restore_continues_the_host_that_has_cut_the_log() {
 
 #[test]
 fn nothing_leaves_without_a_new_snapshot_and_a_restore_says_what_is_left() {
-    let ((_turn, store), directory) = (nodes::start(None, "16M"), tempfile::tempdir().unwrap());
+    let (store, directory) = (nodes::start(None, "16M"), tempfile::tempdir().unwrap());
     let (mut vm, console) = start(&store, &directory);
     cuts_without_snapshot(&store, &mut vm, &console, &directory.path().join("scratch"));
     let seen = console.seen().text();
@@ -96,7 +96,7 @@ fn nothing_leaves_without_a_new_snapshot_and_a_restore_says_what_is_left() {
 
 #[test]
 fn a_paused_guest_gets_its_snapshot_and_a_new_backup() {
-    let ((_turn, store), directory) = (nodes::start(None, "16M"), tempfile::tempdir().unwrap());
+    let (store, directory) = (nodes::start(None, "16M"), tempfile::tempdir().unwrap());
     let ((mut vm, console), scratch) = (start(&store, &directory), directory.path().join("scratch"));
     cuts_without_snapshot(&store, &mut vm, &console, &scratch);
     operates(&vm, "pause");

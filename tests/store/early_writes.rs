@@ -117,7 +117,7 @@ fn stored(store: &Store, name: &str) -> Vec<u8> {
 
 #[test]
 fn outputs_and_the_end_wait_for_a_flush_through_a_switch_and_a_failover() {
-    let (_turn, mut store) = nodes::start(None, "16M");
+    let mut store = nodes::start(None, "16M");
     let mut clerk = Clerk::start(&store, "");
     clerk.stores_without(&store, "third");
     clerk.operates("switch");
@@ -139,7 +139,7 @@ fn outputs_and_the_end_wait_for_a_flush_through_a_switch_and_a_failover() {
 #[test]
 fn packets_wait_for_a_flush() {
     let site = Site::new(2, 3).unwrap();
-    let (_turn, store) = nodes::start(Some(&site), "16M");
+    let store = nodes::start(Some(&site), "16M");
     let root = busybox_image(store.files.path(), "root", &[("run", SCRIPT)]);
     let mut setup = Setup::program(root, words("busybox nc -l -p 70 -e /bin/sh /run"));
     (setup.net, setup.arbiter, setup.primary_options) = (true, Some(store.arbiter.clone()), words("-v v:/data"));
@@ -168,7 +168,7 @@ fn packets_wait_for_a_flush() {
 
 #[test]
 fn a_stop_waits_for_nodes_that_pause() {
-    let (_turn, store) = nodes::start(None, "16M");
+    let store = nodes::start(None, "16M");
     let clerk = Clerk::start(&store, "");
     clerk.stores_without(&store, "third");
     let stop = lockstep(words(&format!("stop --grace 0 {}", clerk.hosts[0].address("console").unwrap())));
@@ -183,7 +183,7 @@ fn a_stop_waits_for_nodes_that_pause() {
 
 #[test]
 fn a_health_check_passes_when_the_flushes_before_it_are_stable() {
-    let (_turn, store) = nodes::start(None, "16M");
+    let store = nodes::start(None, "16M");
     let clerk = Clerk::start(&store, "");
     clerk.stores_without(&store, "third");
     clerk.withholds("third");
@@ -195,7 +195,7 @@ fn a_health_check_passes_when_the_flushes_before_it_are_stable() {
 
 #[test]
 fn a_stop_that_gives_up_writes_fails_withholds_their_outputs_and_replays() {
-    let (_turn, store) = nodes::start(None, "16M");
+    let store = nodes::start(None, "16M");
     let log = store.files.path().join("run.lslog").display().to_string();
     let report = store.files.path().join("report.json");
     let mut clerk = Clerk::start(&store, &format!("--log {log} --outcome {}", report.display()));
@@ -217,7 +217,6 @@ fn a_stop_that_gives_up_writes_fails_withholds_their_outputs_and_replays() {
 
 #[test]
 fn promised_room_is_there_after_another_volume_has_filled_the_node_and_then_the_guest_is_told() {
-    let _turn = nodes::turn();
     let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let disk = SmallDisk::at(&files.path().join("disk"));
     let arbiter = files.path().display().to_string();

@@ -13,7 +13,7 @@ use crate::nodes;
 
 #[test]
 fn the_old_primary_goes_on_behind_what_its_lost_successor_has_logged() {
-    let (_turn, store) = nodes::start(None, "16M");
+    let store = nodes::start(None, "16M");
     let mut random = Random::new(seed());
     let arbiter = Some(store.arbiter.clone());
     let setup = Setup { arbiter, primary_options: words("--log-quorum 2/3"), ..Job::Typing.setup() };

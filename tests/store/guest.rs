@@ -10,7 +10,7 @@ use crate::nodes::start;
 
 #[test]
 fn a_guest_on_a_volume_survives_its_hosts_and_storage_nodes() {
-    let (_turn, mut store) = start(None, "16M");
+    let mut store = start(None, "16M");
     let stress = format!("disk operations=0 report=200 size=8388608 overlap=1 depth=32 seed={}", seed());
     let guest = Setup { relay: false, arbiter: Some(store.arbiter.clone()), ..Setup::of(&stress) };
     let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");

@@ -15,8 +15,6 @@ use support::eventually;
 use support::pair::Setup;
 use tempfile::TempDir;
 
-use crate::nodes::turn;
-
 const MIB: u64 = 1 << 20;
 
 /// A storage node on a file system of 300 MiB. It keeps 200 MiB free, and half of that at any cost.
@@ -70,7 +68,7 @@ impl Drop for SmallNode {
 
 #[test]
 fn a_guest_that_only_reads_leaves_the_reserve_free() {
-    let (_turn, node) = (turn(), SmallNode::start());
+    let node = SmallNode::start();
     let reader = node.reader("1h");
     reports(&reader, "a log that is longer than the disk", |status| {
         assert!(node.free() >= 100 * MIB, "{} MiB are free after {} bytes of log", node.free() / MIB, status.log_bytes);
@@ -80,7 +78,7 @@ fn a_guest_that_only_reads_leaves_the_reserve_free() {
 
 #[test]
 fn without_room_for_a_snapshot_the_guest_is_slowed_and_says_so() {
-    let (_turn, node) = (turn(), SmallNode::start());
+    let node = SmallNode::start();
     let filler = node.disk.join("filler");
     nix::fcntl::posix_fallocate(File::create(&filler).unwrap(), 0, (node.free() - 95 * MIB) as i64).unwrap();
     let reader = node.reader("100ms");

@@ -20,7 +20,7 @@ use crate::nodes;
 
 #[test]
 fn a_vm_without_a_backup_survives_the_loss_of_its_host() {
-    let (_turn, mut store) = nodes::start(None, "16M");
+    let mut store = nodes::start(None, "16M");
     let mut random = Random::new(seed());
     for (work, is_first) in [(Job::Typing, true), (Job::Computing, false)] {
         // A first log needs all its nodes, and one that replaces it only a quorum.
@@ -48,7 +48,7 @@ fn a_vm_without_a_backup_survives_the_loss_of_its_host() {
 
 #[test]
 fn a_pair_with_a_log_survives_the_loss_of_one_host_and_of_both() {
-    let (_turn, mut store) = nodes::start(None, "16M");
+    let mut store = nodes::start(None, "16M");
     let mut random = Random::new(seed());
     for release_on in ["both", "quorum", "backup"] {
         let mut vm = Logged::start(&store, Job::Typing.setup(), &format!("--release-on {release_on}"));
@@ -77,7 +77,7 @@ fn a_pair_with_a_log_survives_the_loss_of_one_host_and_of_both() {
 /// too.
 #[test]
 fn a_lost_node_is_replaced_while_the_guest_runs() {
-    let (_turn, mut store) = nodes::start(None, "16M");
+    let mut store = nodes::start(None, "16M");
     let mut random = Random::new(seed());
     let mut vm = Logged::start(&store, Job::Typing.setup(), "");
     let mut load = Load::begin(Job::Typing, vm.console(), &mut random);
@@ -99,7 +99,6 @@ fn a_lost_node_is_replaced_while_the_guest_runs() {
 /// The nodes keep two snapshots, and the archive has the older ones.
 #[test]
 fn a_copy_starts_from_an_archived_moment() {
-    let _turn = nodes::turn();
     let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let archive = files.path().join("archive");
     std::fs::create_dir(&archive).unwrap();
@@ -135,7 +134,7 @@ fn goes_on(console: &Console, goal: &mut u64) {
 
 #[test]
 fn a_restored_vm_finds_its_disk_as_it_left_it() {
-    let (_turn, mut store) = nodes::start(None, "16M");
+    let mut store = nodes::start(None, "16M");
     let mut random = Random::new(seed());
     let mut vm = Logged::start(&store, disk_stress(""), "");
     let (console, mut goal) = (vm.console(), 400);
@@ -151,7 +150,7 @@ fn a_restored_vm_finds_its_disk_as_it_left_it() {
 /// The nodes make no snapshots. A backup joins while the primary tracks changed pages for its own.
 #[test]
 fn a_vm_is_restored_from_the_increments_that_its_hosts_have_made() {
-    let (_turn, store) = nodes::start_with(None, "16M", "--snapshot-every 0");
+    let store = nodes::start_with(None, "16M", "--snapshot-every 0");
     // With little memory, a digest would turn the dirty log off, which ends a series.
     let mut vm = Logged::start(&store, Setup { memory_mib: 3072, ..disk_stress("--snapshot-after 20ms") }, "");
     let (console, mut goal) = (vm.console(), 400);

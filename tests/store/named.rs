@@ -20,7 +20,7 @@ busybox sleep 1000";
 
 #[test]
 fn named_volumes_grow_across_a_failover() {
-    let (_turn, mut store) = start(None, "16M");
+    let mut store = start(None, "16M");
     let files = tempfile::tempdir().unwrap();
     let root = busybox_image(files.path(), "root", &[("run", SCRIPT)]);
     let host = |name: &str, words: &str| {

@@ -1,30 +1,20 @@
 //! The storage nodes of a test.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use lockstep::testbed::process::run;
 use lockstep::testbed::site::{Namespace, Site};
 use lockstep::testbed::store::Store;
 
-static TURN: Mutex<()> = Mutex::new(());
-
-/// Waits until no other test uses storage nodes: the tests share two processors.
-pub fn turn() -> MutexGuard<'static, ()> {
-    TURN.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Starts three nodes with the volume `v`, on loopback or in a site.
 #[track_caller]
-pub fn start(site: Option<&Site>, size: &str) -> (MutexGuard<'static, ()>, Store) {
+pub fn start(site: Option<&Site>, size: &str) -> Store {
     start_with(site, size, "")
 }
 
 /// The same, with more options for each node.
 #[track_caller]
-pub fn start_with(site: Option<&Site>, size: &str, options: &str) -> (MutexGuard<'static, ()>, Store) {
-    let turn = turn();
+pub fn start_with(site: Option<&Site>, size: &str, options: &str) -> Store {
     let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
-    (turn, Store::start_with(site, files, size, options).unwrap())
+    Store::start_with(site, files, size, options).unwrap()
 }
 
 /// Copies an image to the new volume `v`, from another host.

@@ -73,7 +73,7 @@ fn has_no_gap(image: &Path) {
 
 #[test]
 fn a_guest_waits_for_its_nodes_and_can_be_switched_and_stopped_meanwhile() {
-    let (_turn, mut store) = nodes::start(None, "16M");
+    let mut store = nodes::start(None, "16M");
     let mut pair = pair_on(&store);
     kill_nodes(&mut store);
     restart_nodes(&mut store);
@@ -93,7 +93,7 @@ fn a_guest_waits_for_its_nodes_and_can_be_switched_and_stopped_meanwhile() {
 
 #[test]
 fn a_vm_that_is_lost_together_with_all_nodes_finds_what_it_wrote() {
-    let (_turn, mut store) = nodes::start(None, "16M");
+    let mut store = nodes::start(None, "16M");
     // The guest is always ahead of its volume, so a snapshot has writes that are not stable.
     writes_through_a_restore(&mut store, "chain://v --snapshot-after 20ms", |store, vm| {
         vm.has_snapshot();
@@ -109,7 +109,7 @@ fn a_vm_that_is_lost_together_with_all_nodes_finds_what_it_wrote() {
 
 #[test]
 fn a_vm_that_is_lost_together_with_the_cache_of_its_image_finds_what_it_wrote() {
-    let (_turn, mut store) = nodes::start(None, "16M");
+    let mut store = nodes::start(None, "16M");
     let file = store.files.path().join("disk.img");
     image(&file);
     let disk = format!("{},cache=writeback,faults=seed:1+volatile", file.display());
@@ -119,7 +119,7 @@ fn a_vm_that_is_lost_together_with_the_cache_of_its_image_finds_what_it_wrote() 
 
 #[test]
 fn a_guest_that_the_nodes_have_forgotten_keeps_its_disk() {
-    let (_turn, store) = nodes::start(None, "16M");
+    let store = nodes::start(None, "16M");
     let mut pair = pair_on(&store);
     pair.operates(&["pause"]);
     let register = lockstep::arbiter::catalogue::open(&store.arbiter.parse().unwrap()).unwrap();

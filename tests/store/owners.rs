@@ -31,7 +31,7 @@ fn loses_disk(machine: &mut Process) {
 
 #[test]
 fn a_released_volume_is_not_taken_back_and_has_one_new_owner() {
-    let (_turn, store) = start(None, "16M");
+    let store = start(None, "16M");
     let (arbiter, options) = (Some(store.arbiter.clone()), words("--disk chain://v"));
     let mut pair = Pair::start(&Setup { relay: false, arbiter, options, ..Setup::of(STRESS) });
     pair.console().shows("operations, ok");
@@ -53,7 +53,7 @@ fn a_released_volume_is_not_taken_back_and_has_one_new_owner() {
 
 #[test]
 fn a_volume_is_deleted_when_its_user_was_killed_and_not_before() {
-    let (_turn, store) = start(None, "16M");
+    let store = start(None, "16M");
     // It makes no request after its claim.
     let mut command = lockstep(words("run --detached --disk chain://v --guest idle"));
     command.env("LOCKSTEP_ARBITER", &store.arbiter);
@@ -69,7 +69,7 @@ fn a_volume_is_deleted_when_its_user_was_killed_and_not_before() {
 
 #[test]
 fn nbd_clients_can_write_as_soon_as_a_machine_has_given_up_the_volume() {
-    let (_turn, store) = start(None, "16M");
+    let store = start(None, "16M");
     let qemu_io = |command: &str, node| {
         let mut qemu = Command::new("qemu-io");
         qemu.args(["-f", "raw", "-c", command, &store.nbd(node)]);

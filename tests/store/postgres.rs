@@ -24,7 +24,7 @@ fn committed_transactions_survive_hosts_and_storage_nodes_that_die_together() {
     let mut random = Random::new(seed());
     let rounds = count_from("LOCKSTEP_KILLS", 1);
     let site = Site::new(2, 3).unwrap();
-    let (_turn, mut store) = start(Some(&site), "512M");
+    let mut store = start(Some(&site), "512M");
     let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
     let (image, host) = (database(files.path()), site.host(0));
     fill(&store, &host, &image);

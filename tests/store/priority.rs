@@ -14,7 +14,6 @@ fn priority(stat: &str) -> (String, u32) {
 
 #[test]
 fn a_node_takes_half_of_the_processors_in_real_time_and_yields_to_heartbeats() {
-    let _turn = nodes::turn();
     let of_heartbeats = || {
         set_realtime_priority();
         priority(&std::fs::read_to_string("/proc/thread-self/stat").unwrap()).1

@@ -15,7 +15,7 @@ use crate::nodes;
 fn sessions_and_committed_transactions_survive_the_loss_of_all_hosts() {
     let mut random = Random::new(seed());
     let site = Site::new(2, 3).unwrap();
-    let (_turn, store) = nodes::start_with(Some(&site), "512M", "--snapshot-every 5");
+    let store = nodes::start_with(Some(&site), "512M", "--snapshot-every 5");
     let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
     let (image, host) = (database(files.path()), site.host(0));
     nodes::fill(&store, &host, &image);

@@ -15,7 +15,6 @@ const SECRET: &str = "only for this test";
 
 #[test]
 fn a_copy_starts_from_a_moment_that_only_s3_has() {
-    let _turn = nodes::turn();
     let (site, files) = (Site::new(0, 0).unwrap(), tempfile::tempdir_in(support::scratch()).unwrap());
     let start = |name: &str, mut command: Command| {
         command.current_dir(files.path()).env("HOME", files.path());

@@ -54,7 +54,6 @@ impl Drop for SmallDisk {
 
 #[test]
 fn a_slow_tail_that_fills_up_leaves_its_chain_and_returns() {
-    let _turn = nodes::turn();
     let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let disk = SmallDisk::at(&files.path().join("disk"));
     let arbiter = files.path().display().to_string();

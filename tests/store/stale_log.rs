@@ -38,7 +38,7 @@ fn is_refused(store: &Store, disk: &str, reason: &str) {
 
 #[test]
 fn a_restore_refuses_a_disk_that_others_have_written() {
-    let (_turn, store) = nodes::start(None, "16M");
+    let store = nodes::start(None, "16M");
     let image = store.files.path().join("image");
     std::fs::File::create(&image).unwrap().set_len(16 << 20).unwrap();
     let (file, volume) = (&format!("{},cache=writeback", image.display()), "chain://v");

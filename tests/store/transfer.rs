@@ -29,7 +29,7 @@ fn names(store: &Store) -> Vec<String> {
 
 #[test]
 fn copies_are_exact_and_sparse_and_bad_ones_are_refused() {
-    let (_turn, store) = nodes::start(None, "1T");
+    let store = nodes::start(None, "1T");
     let image = File::create(store.files.path().join("image")).unwrap();
     // So many pieces that the volume of a pipe has to grow. Most blocks of each are zeros.
     for number in 0..140_u64 {
@@ -73,7 +73,7 @@ fn copies_are_exact_and_sparse_and_bad_ones_are_refused() {
 
 #[test]
 fn an_interrupted_transfer_leaves_nothing_and_the_next_one_cleans_up_after_a_killed_one() {
-    let (_turn, store) = nodes::start(None, "64M");
+    let store = nodes::start(None, "64M");
     let start = |arguments: [&str; 3]| {
         let mut command = lockstep(["volume"]);
         command.args(arguments).args(["--arbiter", &store.arbiter]);

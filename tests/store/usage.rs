@@ -4,8 +4,6 @@ use std::process::{Command, Stdio};
 
 use lockstep::testbed::process::{lockstep, program};
 
-use crate::nodes::turn;
-
 #[test]
 fn the_first_steps_work() {
     let output = commands_work("first-steps", "# First steps");
@@ -29,7 +27,6 @@ fn the_commands_for_logs_work() {
 /// Runs the first `bash` block after a heading of a guide, and returns its standard output.
 #[track_caller]
 fn commands_work(guide: &str, heading: &str) -> String {
-    let _turn = turn();
     let path = format!("{}/docs/guide/{guide}.md", env!("CARGO_MANIFEST_DIR"));
     let document = std::fs::read_to_string(path).expect("a document");
     let (_, section) = document.split_once(heading).expect("the heading");

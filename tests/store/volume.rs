@@ -44,7 +44,7 @@ fn qemu_io(command: &str, uri: &str) -> Option<()> {
 #[test]
 fn what_qemu_img_writes_to_one_node_it_finds_on_the_others() {
     let mib = count_from("LOCKSTEP_VOLUME_MIB", 32);
-    let (_turn, mut store) = start(None, &format!("{mib}M"));
+    let mut store = start(None, &format!("{mib}M"));
     let file = store.files.path().join("image");
     random_file(&file, mib << 20);
     let file = file.display();
@@ -68,7 +68,7 @@ fn what_qemu_img_writes_to_one_node_it_finds_on_the_others() {
 
 #[test]
 fn of_two_processes_with_the_same_number_only_the_newer_one_stays() {
-    let (_turn, mut store) = start(None, "1M");
+    let mut store = start(None, "1M");
     store.has_copies(3).unwrap();
     let newer = Node::start(1, store.files.path().join("newer"), &store.arbiter).unwrap();
     assert!(!store.nodes[0].process.ends().unwrap().success());
@@ -100,7 +100,7 @@ async fn write_numbers(volume: Arc<ChainVolume>, stopped: Arc<AtomicBool>) -> BT
 #[test]
 fn nothing_acknowledged_is_lost_when_nodes_are_killed_and_wiped_under_load() {
     let rounds = count_from("LOCKSTEP_NODE_KILLS", 3);
-    let (_turn, mut store) = start(None, "16M");
+    let mut store = start(None, "16M");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let register = catalogue::open(&store.arbiter.parse().expect("a URI")).expect("the arbiter");
     let known = runtime.block_on(Known::read(register)).expect("the catalogue");
@@ -160,7 +160,7 @@ fn nothing_acknowledged_is_lost_when_nodes_are_killed_and_wiped_under_load() {
 /// A node that is killed during a flush keeps its ports and its directory until the flush returns.
 #[test]
 fn a_node_waits_until_its_predecessor_has_ended() {
-    let (_turn, mut store) = start(None, "1M");
+    let mut store = start(None, "1M");
     store.has_copies(3).unwrap();
     store.nodes.iter_mut().for_each(|node| node.process.kill());
     let port = std::net::TcpListener::bind(format!("{}:7720", store.nodes[0].address)).unwrap();

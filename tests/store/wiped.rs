@@ -12,11 +12,10 @@ use serde_json::{Value, json};
 use support::eventually;
 use support::web::{browse, get, site};
 
-use crate::nodes::{start, turn};
+use crate::nodes::start;
 
 #[test]
 fn a_wiped_node_of_an_agent_gets_its_volumes_and_logs_back() {
-    let _turn = turn();
     let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let mut agents = Agents::start(1, &[], 0).unwrap();
     for host in ["a", "b"] {
@@ -91,7 +90,7 @@ fn fill(store: &Store) -> impl Fn(&str) + use<> {
 
 #[test]
 fn an_empty_disk_replaces_a_node_only_when_another_one_has_its_data() {
-    let (_turn, mut store) = start(None, "1M");
+    let mut store = start(None, "1M");
     let is_served_at = fill(&store);
     store.has_copies(3).unwrap();
     store.nodes.iter().for_each(|node| node.process.signal(Signal::SIGSTOP));
@@ -118,7 +117,7 @@ fn an_empty_disk_replaces_a_node_only_when_another_one_has_its_data() {
 
 #[test]
 fn a_volume_does_not_start_empty_when_its_last_disk_is_missing() {
-    let (_turn, mut store) = start(None, "1M");
+    let mut store = start(None, "1M");
     store.has_copies(3).unwrap();
     let is_served_at = fill(&store);
     [1, 2].into_iter().for_each(|index| store.nodes[index].process.kill());

@@ -8,7 +8,6 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use lockstep::testbed::process::program;
 use nix::sched::{CloneFlags, setns};
@@ -40,11 +39,7 @@ pub struct Computers {
     terminals: Cell<usize>,
     /// Variables for all commands, as `NAME=VALUE` does in a shell.
     pub variables: Vec<(String, String)>,
-    _turn: MutexGuard<'static, ()>,
 }
-
-/// One set of computers runs at a time. A cluster takes about one processor, and misses its deadlines without it.
-static TURN: Mutex<()> = Mutex::new(());
 
 /// A command that was started.
 pub struct Terminal {
@@ -87,7 +82,6 @@ impl Computers {
     /// Boots computers with these names, of 10 letters at most.
     pub fn up(layout: Layout, names: &[&str]) -> Self {
         assert!(nix::unistd::geteuid().is_root(), "this test makes namespaces and needs root");
-        let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
         let directory = tempfile::tempdir_in(scratch()).expect("a directory").keep();
         println!("the computers' files and logs are in {}", directory.display());
         let layout = match layout {
@@ -107,7 +101,7 @@ impl Computers {
         assert_eq!(said, "ready\n");
         // No test reaches Docker Hub.
         let variables = vec![("LOCKSTEP_REGISTRY_MIRROR".into(), "none".into())];
-        Computers { init, directory, terminals: Cell::new(0), variables, _turn }
+        Computers { init, directory, terminals: Cell::new(0), variables }
     }
 
     /// Boots computers with systemd, and makes a cluster of the first `hosts`. The others log in as operators.

@@ -3,7 +3,6 @@
 
 use std::path::PathBuf;
 use std::process::Output;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use lockstep::arbiter::register::RegisterFile;
@@ -127,20 +126,11 @@ pub struct Pair {
     /// Words in the report of a divergence that the test causes on purpose.
     pub expected_divergence: Option<&'static str>,
     pub vm: Vm,
-    /// Only one pair of a test process runs at a time: two pairs on two processors would mostly test the scheduler.
-    _turn: MutexGuard<'static, ()>,
 }
 
 /// Whether a process chooses the port of this address, so that only the process can tell it.
 fn is_chosen_later(address: &str) -> bool {
     address.ends_with(":0")
-}
-
-static TURN: Mutex<()> = Mutex::new(());
-
-/// Waits until no other pair of this process runs.
-pub fn turn() -> MutexGuard<'static, ()> {
-    TURN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Waits until a process has ended because it lost the guest.
@@ -156,7 +146,6 @@ impl Pair {
     /// Two hosts without processes.
     #[track_caller]
     pub fn new(hosts: [Host; 2], setup: &Setup) -> Pair {
-        let turn = turn();
         Pair {
             sides: [None, None],
             asleep: [false; 2],
@@ -165,7 +154,6 @@ impl Pair {
             started: 0,
             expected_divergence: None,
             vm: setup.vm(hosts),
-            _turn: turn,
         }
     }
 

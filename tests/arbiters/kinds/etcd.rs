@@ -1,7 +1,5 @@
 //! Tests registers in a cluster of Debian's etcd.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use lockstep::arbiter::{ArbiterError, Verdict};
 use lockstep::testbed::process::Process;
 use support::etcd::Etcd;
@@ -9,15 +7,11 @@ use support::etcd::Etcd;
 use crate::kinds::quorum::{self, Quorum};
 use crate::kinds::{Place, VM, claim};
 
-/// Only one cluster runs at a time.
-static TURN: Mutex<()> = Mutex::new(());
-
 /// A new cluster.
 struct Cluster {
     servers: Etcd,
     /// The path of its registers.
     root: String,
-    _turn: MutexGuard<'static, ()>,
 }
 
 const ROOT: &str = "/some/where";
@@ -28,8 +22,7 @@ impl Cluster {
     }
 
     fn of(count: usize) -> Self {
-        let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-        Cluster { servers: Etcd::start(count), root: ROOT.into(), _turn: turn }
+        Cluster { servers: Etcd::start(count), root: ROOT.into() }
     }
 
     /// The expected key is written out here, because users look for it there.

@@ -140,7 +140,12 @@ pub fn contend_at(uri: &str) {
 /// Starts a process that claims the generations up to `last` as `host`.
 pub fn contender(place: &dyn Place, host: u64, last: u64) -> Child {
     Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "arbiter_files::a_claimant_killed_at_any_moment_leaves_a_register_that_works", "--nocapture"])
+        .args([
+            "--exact",
+            "arbiter_files::a_claimant_killed_at_any_moment_leaves_a_register_that_works",
+            "--nocapture",
+            "--quiet",
+        ])
         .env("CONTENDER_URI", place.uri())
         .env("CONTENDER_HOST", host.to_string())
         .env("CONTENDER_LAST", last.to_string())

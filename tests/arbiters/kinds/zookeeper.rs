@@ -1,7 +1,6 @@
 //! Tests registers in a ZooKeeper ensemble, for every kind of server.
 
 use std::net::Ipv4Addr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use lockstep::arbiter::zookeeper::Session;
@@ -14,13 +13,6 @@ use zookeeper_client as zk;
 use crate::kinds::quorum::Quorum;
 use crate::kinds::{self, Place, VM, claim};
 
-/// Only one ensemble of a kind runs at a time, because three Java processes are enough for two processors.
-static TURNS: [Mutex<()>; 2] = [Mutex::new(()), Mutex::new(())];
-
-fn turn(kind: Kind) -> MutexGuard<'static, ()> {
-    TURNS[kind as usize].lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// A new ensemble.
 pub struct Ensemble {
     servers: Arbiters,
@@ -28,7 +20,6 @@ pub struct Ensemble {
     root: String,
     runtime: tokio::runtime::Handle,
     client: zk::Client,
-    _turn: MutexGuard<'static, ()>,
 }
 
 /// The path of the registers in these tests. It does not exist at first.
@@ -37,14 +28,12 @@ pub const ROOT: &str = "/some/where";
 impl Ensemble {
     /// A new ensemble with `count` servers.
     pub fn of(kind: Kind, count: usize) -> Self {
-        let turn = turn(kind);
-        Self::with(Arbiters::start(kind, count).unwrap(), turn)
+        Self::with(Arbiters::start(kind, count).unwrap())
     }
 
     /// Three of Debian's servers. Data from the others to the first one can be held back. Then it still answers with
     /// its old data.
     pub fn with_a_straggler() -> (Self, Vec<Proxy>) {
-        let turn = turn(Kind::Debian);
         let mut proxies = Vec::new();
         let detour = |port| {
             proxies.push(
@@ -56,13 +45,13 @@ impl Ensemble {
         let servers = Arbiters::start_with(Kind::Debian, 3, settings, detour).unwrap();
         // The first server is not the first to be elected.
         assert_ne!(servers.leader().unwrap(), 0, "the straggler leads");
-        (Self::with(servers, turn), proxies)
+        (Self::with(servers), proxies)
     }
 
-    fn with(servers: Arbiters, turn: MutexGuard<'static, ()>) -> Self {
+    fn with(servers: Arbiters) -> Self {
         let runtime = support::background();
         let client = runtime.block_on(zk::Client::connect(&servers.addresses())).unwrap();
-        Ensemble { servers, root: ROOT.into(), runtime, client, _turn: turn }
+        Ensemble { servers, root: ROOT.into(), runtime, client }
     }
 
     /// The expected path is written out here, because users look for it there.

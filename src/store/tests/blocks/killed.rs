@@ -100,7 +100,7 @@ fn a_killed_process_loses_nothing_that_was_flushed() {
     let mut flushed = [0, 0];
     for round in 0..20 {
         let mut writer = Process::new(std::env::current_exe().unwrap())
-            .args(["--exact", "killed::a_killed_process_loses_nothing_that_was_flushed", "--nocapture"])
+            .args(["--exact", "killed::a_killed_process_loses_nothing_that_was_flushed", "--nocapture", "--quiet"])
             .env(DIRECTORY, directory.path())
             .stdout(Stdio::piped())
             .spawn()

@@ -1,0 +1,136 @@
+//! Prints each test's result and a summary, and keeps the times and the output in `target/test-results`.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use crate::cargo::{Program, UNIT};
+use crate::process::{Outcome, Running, Verdict};
+use crate::selection::{Reason, Test};
+use crate::tiers::Tier;
+
+const SLOWEST_COUNT: usize = 10;
+
+/// Of a failed test's output, only the end is printed.
+const MAX_PRINTED_BYTES: u64 = 32 << 10;
+
+pub struct Report {
+    directory: PathBuf,
+    /// A row for each test, also for those that are left out.
+    table: File,
+    started: Instant,
+    /// The lines of the tests that have ended, with their processor time or, unless they are idle, elapsed time.
+    ended: Vec<(Duration, String)>,
+    passed: usize,
+    failures: Vec<String>,
+    /// The names in each suite. A program that was not built has `*`.
+    left_out: BTreeMap<Reason, BTreeMap<String, Vec<String>>>,
+}
+
+impl Report {
+    /// Replaces the results in this directory.
+    pub fn new(directory: PathBuf) -> io::Result<Self> {
+        if directory.exists() {
+            fs::remove_dir_all(&directory)?;
+        }
+        fs::create_dir_all(&directory)?;
+        let mut table = File::create(directory.join("times.tsv"))?;
+        writeln!(table, "suite\ttest\tresult\tstart\tseconds\tprocessor seconds")?;
+        let (ended, failures, left_out) = Default::default();
+        Ok(Report { directory, table, started: Instant::now(), ended, passed: 0, failures, left_out })
+    }
+
+    pub fn log_of(&self, test: &Test) -> PathBuf {
+        self.directory.join(format!("{}.{}.log", test.suite, test.name.replace("::", ".")))
+    }
+
+    pub fn leave_out(&mut self, reason: Reason, suite: &str, name: &str) {
+        self.left_out.entry(reason).or_default().entry(suite.into()).or_default().push(name.into());
+    }
+
+    pub fn leave_out_program(&mut self, reason: Reason, program: &Program) {
+        let name = if program.suite == UNIT { format!("{UNIT} {}", program.prefix) } else { program.suite.clone() };
+        self.leave_out(reason, name.trim_end_matches(':'), "*");
+    }
+
+    pub fn fail(&mut self, what: String) {
+        self.failures.push(what);
+    }
+
+    pub fn add(&mut self, running: &Running, outcome: &Outcome) -> io::Result<()> {
+        let Test { suite, name, properties, .. } = &running.test;
+        let [start, elapsed, processor] =
+            [running.started - self.started, outcome.elapsed, outcome.processor_time].map(|it| it.as_secs_f64());
+        let failure = match outcome.verdict {
+            Verdict::Passed => None,
+            Verdict::Failed(status) => Some(status.to_string()),
+            Verdict::Terminated => Some(format!("terminated after {elapsed:.0} s")),
+        };
+        let result = if failure.is_none() { "ok" } else { "FAILED" };
+        writeln!(self.table, "{suite}\t{name}\t{result}\t{start:.2}\t{elapsed:.2}\t{processor:.2}")?;
+        let line = format!("{elapsed:7.1} s {processor:6.1} s CPU  {suite} {name}");
+        let mut out = io::stdout().lock();
+        writeln!(out, "{result:6}{line}")?;
+        self.ended.push((if properties.is_idle { outcome.processor_time } else { outcome.elapsed }, line));
+        let Some(failure) = failure else {
+            self.passed += 1;
+            return Ok(());
+        };
+        self.fail(format!("{suite} {name} ({failure})"));
+        tail(&running.log)?.lines().try_for_each(|line| writeln!(out, "  | {line}"))
+    }
+
+    /// Prints the summary. Returns whether all has passed.
+    pub fn finish(mut self) -> io::Result<bool> {
+        let mut out = io::stdout().lock();
+        if !self.ended.is_empty() {
+            self.ended.sort();
+            writeln!(out, "\nthe slowest tests ({} has all times and outputs):", self.directory.display())?;
+            self.ended.iter().rev().take(SLOWEST_COUNT).try_for_each(|(_, line)| writeln!(out, "{line}"))?;
+        }
+        let mut count = 0;
+        for (reason, suites) in &self.left_out {
+            let mut parts = Vec::new();
+            for (suite, names) in suites {
+                names.iter().try_for_each(|name| writeln!(self.table, "{suite}\t{name}\tleft out\t\t\t"))?;
+                if names == &["*"] {
+                    parts.push(format!("{suite} (all)"));
+                    continue;
+                }
+                count += names.len();
+                if matches!(reason, Reason::NoKvm | Reason::NoConda) {
+                    parts.extend(names.iter().map(|name| format!("{suite} {name}")));
+                } else {
+                    parts.push(format!("{suite} ({})", names.len()));
+                }
+            }
+            writeln!(out, "left out, because {}: {}", explain(*reason), parts.join(", "))?;
+        }
+        self.failures.iter().try_for_each(|failure| writeln!(out, "failed: {failure}"))?;
+        let left_out = if count == 0 { String::new() } else { format!(", {count} left out") };
+        writeln!(out, "{} passed, {} failed{left_out}", self.passed, self.failures.len())?;
+        Ok(self.failures.is_empty())
+    }
+}
+
+fn explain(reason: Reason) -> &'static str {
+    match reason {
+        Reason::Unaffected => "the change cannot affect them",
+        Reason::Tier(Tier::Basic) => "`scripts/test` runs them",
+        Reason::Tier(Tier::Full) => "they need root, packages or more time (`scripts/test --all`)",
+        Reason::Tier(Tier::Ci) => "they are long (`scripts/test --all` or `--ci`)",
+        Reason::Tier(Tier::Long) => "they are too long for every commit (`scripts/test --long`)",
+        Reason::Ignored => "they are campaigns (`scripts/campaign`)",
+        Reason::NoKvm => "they need KVM",
+        Reason::NoConda => "there is no micromamba to install MinIO and Docker Compose",
+    }
+}
+
+fn tail(path: &Path) -> io::Result<String> {
+    let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(MAX_PRINTED_BYTES)))?;
+    file.take(MAX_PRINTED_BYTES).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}

@@ -1,0 +1,160 @@
+//! Tests the runner on a small project, with the real cargo and git.
+#![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
+
+use std::fs;
+use std::io::{BufRead, BufReader, Read};
+use std::process::{Command, Stdio};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+struct Project(tempfile::TempDir);
+
+impl Project {
+    /// The root has the suites `one` and `two`, and uses the library `low`. `guest` is the second workspace.
+    fn new(tiers: &str) -> Self {
+        let project = Project(tempfile::tempdir().unwrap());
+        for (directory, name, more) in [
+            (".", "root", "[dependencies]\nlow.path = 'low'\n[workspace]\nexclude = ['guest']"),
+            ("low", "low", ""),
+            ("guest", "guest", "[workspace]"),
+        ] {
+            let manifest = format!("[package]\nname = '{name}'\nedition = '2024'\n{more}");
+            project.write(&format!("{directory}/Cargo.toml"), &manifest);
+            project.write(&format!("{directory}/src/lib.rs"), "#[test] fn own() {}");
+        }
+        project.write("tests/one.rs", "#[test] fn a() {} #[test] fn b() {} #[test] fn c() {} #[test] fn d() {}");
+        project.write("tests/two.rs", "#[test] fn e() {}");
+        project.write("tests/tiers.txt", tiers);
+        project.shell("cargo generate-lockfile -q --offline; cd guest; cargo generate-lockfile -q --offline");
+        project
+    }
+
+    fn write(&self, path: &str, text: &str) {
+        let path = self.0.path().join(path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+
+    fn command(&self, program: &str) -> Command {
+        let mut command = Command::new(program);
+        command.current_dir(&self.0).env("LOCKSTEP_BACKEND", "process");
+        command.env_remove("CARGO_TARGET_DIR").env_remove("CARGO_BUILD_RUSTC_WORKSPACE_WRAPPER");
+        command
+    }
+
+    #[track_caller]
+    fn shell(&self, script: &str) {
+        assert!(self.command("sh").args(["-ec", script]).status().unwrap().success(), "{script}");
+    }
+
+    fn runner(&self, arguments: &str) -> Command {
+        let mut runner = self.command(env!("CARGO_BIN_EXE_test-runner"));
+        runner.args(arguments.split(' '));
+        runner
+    }
+
+    #[track_caller]
+    fn run(&self, arguments: &str, status: i32) -> String {
+        let output = self.runner(arguments).output().unwrap();
+        assert_eq!(output.status.code(), Some(status), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// The names of the tests of a successful run.
+    #[track_caller]
+    fn passed(&self, arguments: &str) -> String {
+        let said = self.run(arguments, 0);
+        let lines = said.lines().filter(|line| line.starts_with("ok "));
+        let mut names = Vec::from_iter(lines.filter_map(|line| line.rsplit(' ').next()));
+        names.sort_unstable();
+        names.join(" ")
+    }
+}
+
+#[test]
+fn each_mode_runs_its_tiers() {
+    let project = Project::new("unit * basic\none * basic quick\none b full\none c ci\none d long\nscripts s $ true");
+    assert_eq!(project.passed("basic"), "a guest::own low::own root::own");
+    assert_eq!(project.passed("all-but-basic"), "b c e s");
+    assert_eq!(project.passed("all"), "a b c e guest::own low::own root::own s");
+    assert_eq!(project.passed("quick"), "a");
+    assert_eq!(project.passed("ci"), "c");
+    assert_eq!(project.passed("long"), "c d");
+}
+
+#[test]
+fn what_is_left_out_is_named_and_not_built() {
+    let project = Project::new("one * basic\none b kvm\none c full");
+    project.write("tests/two.rs", "no Rust");
+    let said = project.run("basic", 0);
+    assert!(said.contains("(`scripts/test --all`): one (1), two (all), unit guest (all)"), "{said}");
+    assert!(said.ends_with("they need KVM: one b\n2 passed, 0 failed, 2 left out\n"), "{said}");
+    let times = fs::read_to_string(project.0.path().join("target/test-results/basic/times.tsv")).unwrap();
+    assert!(times.contains("one\ta\tok\t") && times.contains("one\tc\tleft out"), "{times}");
+    assert!(project.run("all", 1).contains("\n0 passed, 1 failed"), "a build that fails is a failure");
+}
+
+#[test]
+fn failures_stop_nothing_and_are_named_at_the_end() {
+    let project = Project::new("one * basic\none renamed long\nscripts s basic $ false; true");
+    let tests = "#[test] fn a() { panic!(\"why\") } #[test] fn b() { std::process::abort() } #[test] fn c() {}";
+    project.write("tests/one.rs", tests);
+    let said = project.run("basic", 1);
+    for part in ["  | why", "failed: one a (", "failed: one b (signal", "failed: scripts s", "matches `one renamed`"] {
+        assert!(said.contains(part), "{part}: {said}");
+    }
+    assert!(said.ends_with("\n1 passed, 4 failed\n"), "{said}");
+    project.write("tests/tiers.txt", "\none * basci");
+    assert!(project.run("basic", 1).contains("tests/tiers.txt:2: there is no property `basci`"));
+}
+
+#[test]
+fn a_time_out_or_an_interruption_ends_all_processes_of_a_test() {
+    let hangs = "scripts hangs basic $ flock lock sh -c ': >started; sleep 9999' & wait";
+    let project = Project::new(hangs);
+    assert!(project.run("basic --timeout 1", 1).contains("failed: scripts hangs (terminated after"));
+    project.shell("flock --wait 60 lock rm -f started");
+
+    project
+        .write("tests/tiers.txt", &format!("{hangs}\nscripts sees basic $ until [ -e started ]; do sleep 0.1; done"));
+    let mut runner = project.runner("basic").stdout(Stdio::piped()).spawn().unwrap();
+    let (mut output, mut said) = (BufReader::new(runner.stdout.take().unwrap()), String::new());
+    output.read_line(&mut said).unwrap();
+    kill(Pid::from_raw(runner.id() as i32), Signal::SIGTERM).unwrap();
+    output.read_to_string(&mut said).unwrap();
+    assert!(!runner.wait().unwrap().success() && said.contains("interrupted"), "{said}");
+    project.shell("flock --wait 60 lock true");
+}
+
+#[test]
+fn groups_slots_and_orders_keep_tests_apart() {
+    let project = Project::new("");
+    let alone = "mkdir lock; sleep 0.3; rmdir lock";
+    for (x, y) in [("group=g", "group=g idle"), ("slots=9999", ""), ("after=y", "")] {
+        project.write("tests/tiers.txt", &format!("scripts x basic {x} $ {alone}\nscripts y basic {y} $ {alone}"));
+        assert_eq!(project.passed("basic"), "x y");
+    }
+}
+
+#[test]
+fn a_change_selects_the_tests_that_it_can_affect() {
+    let project = Project::new("one a docs\nscripts s $ true");
+    project.write("tests/two.rs", "#[test] fn e() { let _ = include_str!(\"../docs/included.md\"); }");
+    project.write("docs/included.md", "");
+    project.write(".gitignore", "target");
+    project.shell("git init -q; git add .; git -c user.name=test -c user.email=test@localhost commit -qm Start");
+    assert_eq!(project.passed("all --since HEAD"), "");
+    for (file, tests) in [
+        ("README.md", "a"),
+        ("docs/included.md", "a e"),
+        ("tests/two.rs", "e"),
+        ("src/lib.rs", "a b c d e root::own s"),
+        ("low/src/lib.rs", "a b c d e low::own root::own s"),
+        ("guest/src/lib.rs", "a b c d e guest::own root::own s"),
+        ("unknown", "a b c d e guest::own low::own root::own s"),
+    ] {
+        project.shell(&format!("git checkout -q .; git clean -qf; echo >>{file}"));
+        assert_eq!(project.passed("all --since HEAD"), tests, "{file}");
+    }
+}
