@@ -14,9 +14,6 @@ use super::state::State;
 use super::store::Store;
 use crate::chain::storage::{BLOCK_BYTES, Version};
 
-/// The most rows that one step of a scrub looks for.
-const STEP_ROWS: u64 = 1 << 20;
-
 /// Gets the content of a damaged block from another node, which has it by [`Store::read_version`]. It may wait. `None`:
 /// no node has this version.
 pub type Copies = dyn Fn(&DamagedBlock) -> Option<Bytes> + Send + Sync;
@@ -109,11 +106,10 @@ impl Store {
             let first = if *number == from.volume { from.row } else { 0 };
             let snapshots = volume.snapshots.values().map(|snapshot| snapshot.blocks);
             let end = snapshots.fold(volume.blocks, u64::max).div_ceil(ROW);
-            let until = end.min(first + STEP_ROWS);
-            let mut found = inner.state.rows(*number, first..until)?;
-            let rest = found.iter().nth(rows).copied();
-            rest.map(|rest| found.split_off(&rest));
-            (*number, found, rest.or((until < end).then_some(until)))
+            let mut found = inner.state.first_rows(*number, first..end, rows.saturating_add(1))?;
+            let rest = found.get(rows).copied();
+            found.truncate(rows);
+            (*number, found, rest)
         };
         for row in found {
             for damaged in self.scrub_row(volume, row, &mut result.blocks)? {

@@ -71,15 +71,21 @@ impl State {
         Ok(entries)
     }
 
-    /// The numbers of the rows in a range that have blocks, committed or not.
-    pub fn rows(&self, number: u64, rows: Range<u64>) -> Result<BTreeSet<u64>, StoreError> {
-        let mut found = self.map.rows(number, rows.clone())?;
+    /// The numbers of the first `count` rows in a range that have blocks, committed or not.
+    pub fn first_rows(&self, number: u64, rows: Range<u64>, count: usize) -> Result<Vec<u64>, StoreError> {
+        let (mut found, mut from) = (BTreeSet::new(), rows.start);
+        while found.len() < count
+            && let Some(row) = self.map.next_row(number, from)?.filter(|row| rows.contains(row))
+        {
+            found.insert(row);
+            from = row + 1;
+        }
         for piece in self.volume(number)?.uncommitted.values().flat_map(|record| &record.pieces) {
             if !piece.stored.is_empty() {
                 found.extend(rows_of(&piece.blocks()).filter(|row| rows.contains(row)));
             }
         }
-        Ok(found)
+        Ok(found.into_iter().take(count).collect())
     }
 
     /// See [`Storage::unwritten`](crate::chain::storage::Storage::unwritten). It reads one row at most.
