@@ -20,6 +20,7 @@ mod lan;
 mod last_words;
 mod life_cycle;
 mod linux;
+mod linux_ageing;
 mod linux_calls;
 mod linux_files;
 mod linux_memory;

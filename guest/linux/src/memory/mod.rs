@@ -404,9 +404,10 @@ impl Memory {
         let mut changed = false;
         while let Some(at) = gone.pop() {
             let Some(area) = self.areas.remove(&at) else { continue };
-            changed |= self.map.clear(at..area.end);
-            let gap_end = self.areas.range(at..).next().map_or(self.top, |(&next, _)| next.min(self.top));
-            self.searched.0 = self.searched.0.max(gap_end);
+            let gap_start = self.areas.range(..at).next_back().map_or(0, |(_, below)| below.end);
+            let gap_end = self.areas.range(at..).next().map_or(u64::MAX, |(&above, _)| above);
+            changed |= self.map.clear(page_map::extend_to_tables(at..area.end, gap_start..gap_end));
+            self.searched.0 = self.searched.0.max(gap_end.min(self.top));
             if let Code::Rewritten(stubs) = area.code
                 && self.code_at(stubs) == Code::Stubs
                 && !self

@@ -46,6 +46,18 @@ pub fn is_program(start: u64, bytes: u64) -> bool {
     start.checked_add(bytes).is_some_and(|end| PROGRAM.iter().any(|part| part.start <= start && end <= part.end))
 }
 
+/// Extends the range of an area to the bounds of its page tables, as far as they lie in the unmapped `gap` around it.
+/// Tables that also have entries of the kernel stay outside.
+pub(super) fn extend_to_tables(area: Range<u64>, gap: Range<u64>) -> Range<u64> {
+    [21, 30, TOP_SHIFT].iter().fold(area, |range, shift| {
+        let (start, end) = (range.start >> shift << shift, range.end.next_multiple_of(1 << shift));
+        let is_unused =
+            |table: u64| gap.start <= table && table + (1 << shift) <= gap.end && is_program(table, 1 << shift);
+        let start = if is_unused(start) { start } else { range.start };
+        start..if is_unused(end - (1 << shift)) { end } else { range.end }
+    })
+}
+
 /// Where a program continues that has asked for this address. A jump into the kernel or to an address that is not
 /// canonical would be the kernel's fault, so the program faults at 0 instead.
 pub fn program_address(rip: u64) -> u64 {

@@ -1,0 +1,29 @@
+//! Tests what a Linux guest meets only after a long time, or with much data. Each program in `programs/ageing` asserts
+//! what holds on Linux.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+const LOCKSTEP: &str = env!("CARGO_BIN_EXE_lockstep");
+
+/// The command that runs a program with the least memory, and with an empty volume at `/data`.
+fn guest(directory: &Path, code: &str, options: &[&str]) -> Command {
+    let image = support::linux::compiled_image(directory, &[include_str!("programs/ageing/prelude.h"), code].concat());
+    let format = "-q -t ext4 -b 4096 -N 20000 disk 128M".split(' ');
+    assert!(Command::new("/usr/sbin/mke2fs").args(format).current_dir(directory).output().unwrap().status.success());
+    let mut command = Command::new(LOCKSTEP);
+    command.args(["run", "--memory", "272", "--disk", "disk", "--root", &image]).args(options);
+    command.args(["--", "/program"]).current_dir(directory).stdin(Stdio::null());
+    command
+}
+
+fn passes(code: &str) {
+    let directory = tempfile::tempdir().unwrap();
+    let output = guest(directory.path(), code, &[]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn page_tables_are_freed_with_their_last_mapping() {
+    passes(include_str!("programs/ageing/page_tables.c"));
+}
