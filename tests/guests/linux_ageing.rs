@@ -27,3 +27,8 @@ fn passes(code: &str) {
 fn page_tables_are_freed_with_their_last_mapping() {
     passes(include_str!("programs/ageing/page_tables.c"));
 }
+
+#[test]
+fn ended_waits_and_watches_take_no_memory() {
+    passes(include_str!("programs/ageing/waiters.c"));
+}

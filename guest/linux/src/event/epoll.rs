@@ -139,6 +139,7 @@ impl Epoll {
         let mut watches = self.watches.borrow_mut();
         if watches.len() >= self.sweep_at.get() {
             watches.retain(|_, watch| watch.open.strong_count() > 0);
+            self.ready.borrow_mut().retain(|watch| watch.open.strong_count() > 0);
             self.sweep_at.set(2 * watches.len() + 16);
         }
         // An event must find room in the list.
@@ -164,6 +165,7 @@ impl Epoll {
             queue.add_watch(&watch);
         }
         if let Some(other) = as_epoll(open) {
+            other.watchers.borrow_mut().retain(|watch| watch.strong_count() > 0);
             other.watchers.borrow_mut().push(Rc::downgrade(&watch));
         }
         watches.insert(key, watch.clone());

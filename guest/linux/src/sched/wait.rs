@@ -22,6 +22,12 @@ enum Waiter {
     Watch(Weak<dyn Watcher>),
 }
 
+impl Waiter {
+    fn is(&self, thread: &Rc<dyn Task>) -> bool {
+        matches!(self, Waiter::Thread(own, _) if Rc::ptr_eq(own, thread))
+    }
+}
+
 /// Threads and watchers that wait for the same event.
 #[derive(Default)]
 pub struct WaitQueue {
@@ -42,13 +48,9 @@ impl WaitQueue {
 
     fn add_thread(&self, thread: &Rc<dyn Task>, wait: u64) {
         let mut waiters = self.waiters.borrow_mut();
-        let known = waiters.iter_mut().find_map(|waiter| match waiter {
-            Waiter::Thread(other, wait) if Rc::ptr_eq(other, thread) => Some(wait),
-            _ => None,
-        });
-        match known {
-            Some(old) => *old = wait,
-            None => waiters.push(Waiter::Thread(thread.clone(), wait)),
+        // `poll` may name one file many times.
+        if !waiters.last().is_some_and(|last| last.is(thread)) {
+            waiters.push(Waiter::Thread(thread.clone(), wait));
         }
     }
 
@@ -84,6 +86,17 @@ impl WaitQueue {
     }
 }
 
+/// Suspends the running thread for one wait.
+fn block(thread: &Rc<dyn Task>, queues: &[&WaitQueue], deadline_ns: Option<u64>) {
+    let wait = thread.waits().begin();
+    queues.iter().for_each(|queue| queue.add_thread(thread, wait));
+    let timer = deadline_ns.map(|end| at(end, Timer::Wake(Rc::downgrade(thread), wait)));
+    switch();
+    timer.into_iter().for_each(cancel);
+    // A queue that is never woken would keep the thread and its stack for ever.
+    queues.iter().for_each(|queue| queue.waiters.borrow_mut().retain(|waiter| !waiter.is(thread)));
+}
+
 /// Waits until `attempt` returns a value, and calls it again whenever one of the queues is woken. Returns `None` when
 /// the clock has passed `deadline_ns`, and the error [`RESTART`] after a signal.
 pub fn wait<T>(
@@ -102,11 +115,7 @@ pub fn wait<T>(
         if deadline_ns.is_some_and(|end| clock::coarse_ns() >= end) {
             return Ok(None);
         }
-        let wait = thread.waits().begin();
-        queues.iter().for_each(|queue| queue.add_thread(&thread, wait));
-        let timer = deadline_ns.map(|end| at(end, Timer::Wake(Rc::downgrade(&thread), wait)));
-        switch();
-        timer.into_iter().for_each(cancel);
+        block(&thread, queues, deadline_ns);
     }
 }
 
@@ -116,11 +125,7 @@ pub fn sleep(queue: &WaitQueue, deadline_ns: Option<u64>) -> Reason {
     if thread.interrupted() {
         return Reason::Interrupted;
     }
-    let wait = thread.waits().begin();
-    queue.add_thread(&thread, wait);
-    let timer = deadline_ns.map(|end| at(end, Timer::Wake(Rc::downgrade(&thread), wait)));
-    switch();
-    timer.into_iter().for_each(cancel);
+    block(&thread, &[queue], deadline_ns);
     thread.waits().reason()
 }
 
@@ -131,8 +136,7 @@ pub fn wait_uninterrupted<T>(queue: &WaitQueue, mut attempt: impl FnMut() -> Opt
         if let Some(answer) = attempt() {
             return answer;
         }
-        queue.add_thread(&thread, thread.waits().begin());
-        switch();
+        block(&thread, &[queue], None);
     }
 }
 
