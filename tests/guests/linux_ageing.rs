@@ -32,3 +32,8 @@ fn page_tables_are_freed_with_their_last_mapping() {
 fn ended_waits_and_watches_take_no_memory() {
     passes(include_str!("programs/ageing/waiters.c"));
 }
+
+#[test]
+fn readers_of_a_large_directory_keep_only_their_positions() {
+    passes(include_str!("programs/ageing/directory.c"));
+}

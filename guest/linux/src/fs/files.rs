@@ -15,7 +15,7 @@ use crate::clock;
 use crate::errno::{
     ABSENT, Answer, EAGAIN, EBADF, EFBIG, EINVAL, EISDIR, ENOENT, ENOMEM, ENOTTY, EPERM, not_restarted,
 };
-use crate::fs::{Attributes, Change, Dentry, Entry, Node, Space, TYPE, locks, mode, notify};
+use crate::fs::{Attributes, Change, Dentry, Entry, Node, Positioned, Space, TYPE, locks, mode, notify};
 use crate::memory::frames::{self, PAGE};
 use crate::memory::pages::Pages;
 use crate::sched::{self, WaitQueue};
@@ -311,11 +311,11 @@ impl File for Regular {
     }
 }
 
-/// An open directory. It keeps the names that it had at the first read, so that positions stay valid.
+/// An open directory. If its file system has no stable positions, it keeps the names that it had at the first read.
 pub struct Directory {
     /// The directory.
     pub dentry: Rc<Dentry>,
-    entries: RefCell<Option<Rc<[Entry]>>>,
+    entries: RefCell<Option<Rc<[Positioned]>>>,
 }
 
 impl Directory {
@@ -324,8 +324,11 @@ impl Directory {
         Directory { dentry, entries: RefCell::new(None) }
     }
 
-    /// Its entries. Reads them from the file system at the first call, and again when `at` is 0.
-    pub fn entries(&self, at: u64) -> Answer<Rc<[Entry]>> {
+    /// Some of its entries, among them the next ones from position `at` on. Names that it keeps are read again at 0.
+    pub fn entries(&self, at: u64) -> Answer<Rc<[Positioned]>> {
+        if let Some(part) = self.dentry.node.entries_from(at) {
+            return part.map(Rc::from);
+        }
         let known = self.entries.borrow().clone();
         if at == 0 || known.is_none() {
             if !frames::has_room(0) {
@@ -336,9 +339,8 @@ impl Directory {
                 number: node.node.attributes().number,
                 kind: mode::DIRECTORY,
             };
-            let mut all = alloc::vec![entry(b".", &self.dentry), entry(b"..", &self.dentry.parent())];
-            all.extend(self.dentry.node.entries()?);
-            let all: Rc<[Entry]> = all.into();
+            let dots = [entry(b".", &self.dentry), entry(b"..", &self.dentry.parent())];
+            let all: Rc<[Positioned]> = dots.into_iter().chain(self.dentry.node.entries()?).zip(1..).collect();
             self.entries.replace(Some(all.clone()));
             return Ok(all);
         }

@@ -157,6 +157,9 @@ pub struct Entry {
     pub kind: u32,
 }
 
+/// An entry, and the position after it. Positions ascend, but names with equal hashes share one.
+pub type Positioned = (Entry, u64);
+
 /// A file of any type in a file system. Operations that the type does not support fail.
 pub trait Node {
     /// For file systems that need the concrete type of their nodes.
@@ -190,6 +193,11 @@ pub trait Node {
     /// Directory: all entries except `.` and `..`.
     fn entries(&self) -> Answer<Vec<Entry>> {
         Err(ENOTDIR)
+    }
+    /// Directory: some entries from a position on, including `.` and `..`; none at the end. `None`: the file system
+    /// has no positions that stay valid when names change.
+    fn entries_from(&self, _position: u64) -> Option<Answer<Vec<Positioned>>> {
+        None
     }
     /// Symbolic link: its target.
     fn target(&self) -> Answer<Vec<u8>> {

@@ -19,9 +19,11 @@ use lockstep_ext4::{Changes, Error, FileSystem, LOST_AND_FOUND, ROOT, RenameMode
 use lockstep_runtime::report;
 use lockstep_runtime::single::Single;
 
-use super::{Attributes, Change, Condition, Dentry, Entry, Extended, New, Node, Space, TYPE, group_commit, mode};
+use super::{
+    Attributes, Change, Condition, Dentry, Entry, Extended, New, Node, Positioned, Space, TYPE, group_commit, mode,
+};
 use crate::clock;
-use crate::errno::{Answer, EINVAL, EIO, ENOSPC, ENOTDIR, EXDEV, Errno};
+use crate::errno::{Answer, EINVAL, EIO, ENOMEM, ENOSPC, EXDEV, Errno};
 use crate::fs::disk::{self, Disk, FailedInodes};
 use crate::memory::frames::{self, PAGE};
 use crate::memory::pages::{self, Pages, Source, Store, Stored, Waiting};
@@ -187,7 +189,7 @@ impl Volume {
         if self.read_only || is_as_made(covered) || !is_as_made(&root.attributes()) {
             return Ok(());
         }
-        if root.entries()?.iter().any(|entry| entry.name != LOST_AND_FOUND) {
+        if !has_only(&mut self.lock(), ROOT, &[LOST_AND_FOUND]) {
             return Ok(());
         }
         let (permissions, user, group) = (Some(covered.mode & !TYPE), Some(covered.user), Some(covered.group));
@@ -355,12 +357,16 @@ pub(super) fn new_inode(new: &New) -> Answer<lockstep_ext4::New<'_>> {
     Ok(lockstep_ext4::New { node, permissions: (new.mode & !TYPE) as u16, uid: new.user, gid: new.group })
 }
 
-/// Whether this is a directory without names.
-fn is_empty_directory(system: &mut System, inode: u32) -> bool {
+fn is_dots(name: &[u8]) -> bool {
+    matches!(name, b"." | b"..")
+}
+
+/// Whether this is a directory with no other names than these.
+fn has_only(system: &mut System, inode: u32, names: &[&[u8]]) -> bool {
     let mut cookie = 0;
     while let Ok(part) = system.read_directory(inode, cookie) {
         let Some(last) = part.last() else { return true };
-        if part.iter().any(|entry| entry.name != b"." && entry.name != b"..") {
+        if part.iter().any(|entry| !is_dots(&entry.name) && !names.contains(&&entry.name[..])) {
             break;
         }
         cookie = last.cookie;
@@ -415,6 +421,23 @@ impl VolumeNode {
             }
         }
         self.attributes.set(new);
+    }
+
+    /// See [`Node::entries_from`].
+    fn read_directory(&self, system: &mut System, mut position: u64) -> Answer<Vec<Positioned>> {
+        let hides = self.number == ROOT && self.volume.hides_lost_and_found.get();
+        let convert = |lockstep_ext4::Entry { name, inode, file_type, cookie }| {
+            (Entry { name, number: inode.into(), kind: file_type.mode().into() }, cookie)
+        };
+        loop {
+            let mut part = system.read_directory(self.number, position).map_err(errno)?;
+            let Some(last) = part.last() else { return Ok(Vec::new()) };
+            position = last.cookie;
+            part.retain(|entry| !(hides && entry.name == LOST_AND_FOUND && has_only(system, entry.inode, &[])));
+            if !part.is_empty() {
+                return Ok(part.into_iter().map(convert).collect());
+            }
+        }
     }
 
     /// Writes one run of dirty pages. Returns false if there are none, or if they must wait for space.
@@ -613,26 +636,22 @@ impl Node for VolumeNode {
     }
 
     fn entries(&self) -> Answer<Vec<Entry>> {
-        if self.attributes.get().mode & TYPE != mode::DIRECTORY {
-            return Err(ENOTDIR);
-        }
         let mut system = self.volume.lock();
-        let mut all = Vec::new();
-        let mut cookie = 0;
-        let hides = self.number == ROOT && self.volume.hides_lost_and_found.get();
+        let (mut all, mut position) = (Vec::new(), 0);
         loop {
-            let mut part = system.read_directory(self.number, cookie).map_err(errno)?;
-            let Some(last) = part.last() else { return Ok(all) };
-            cookie = last.cookie;
-            part.retain(|entry| {
-                !(hides && entry.name == LOST_AND_FOUND && is_empty_directory(&mut system, entry.inode))
-            });
-            all.extend(part.into_iter().filter(|entry| entry.name != b"." && entry.name != b"..").map(|entry| Entry {
-                name: entry.name,
-                number: entry.inode.into(),
-                kind: entry.file_type.mode().into(),
-            }));
+            let part = self.read_directory(&mut system, position)?;
+            let Some(&(_, next)) = part.last() else { return Ok(all) };
+            position = next;
+            // The caller needs room to convert the list.
+            if all.try_reserve(part.len()).is_err() || !frames::has_room(size_of_val(&all[..]) as u64) {
+                return Err(ENOMEM);
+            }
+            all.extend(part.into_iter().map(|(entry, _)| entry).filter(|entry| !is_dots(&entry.name)));
         }
+    }
+
+    fn entries_from(&self, position: u64) -> Option<Answer<Vec<Positioned>>> {
+        Some(self.read_directory(&mut self.volume.lock(), position))
     }
 
     fn target(&self) -> Answer<Vec<u8>> {

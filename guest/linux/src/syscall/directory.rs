@@ -11,7 +11,7 @@ use linux_raw_sys::general::{
 use crate::arch::entry::Registers;
 use crate::errno::{Answer, EINVAL, ENAMETOOLONG, ENOENT, ENOTDIR, EPERM, ERANGE};
 use crate::fs::files::Directory;
-use crate::fs::{Dentry, EXECUTE, New, RenameMode, TYPE, mode};
+use crate::fs::{Dentry, EXECUTE, Entry, New, RenameMode, TYPE, mode};
 use crate::memory::user;
 use crate::paths::{self, HERE, names, permission};
 use crate::process::descriptors::Files;
@@ -215,26 +215,36 @@ fn read_entries(r: &Registers, old: bool) -> Answer {
     if directory.dentry.is_removed() {
         return Err(ENOENT);
     }
-    let entries = directory.entries(open.position.get())?;
+    let (entries, mut position) = loop {
+        let position = open.position.get();
+        let entries = directory.entries(position)?;
+        // Another thread may have read them while this one waited for the disk.
+        if position == open.position.get() {
+            break (entries, position);
+        }
+    };
+    let unread = &entries[entries.partition_point(|(_, next)| *next <= position)..];
+    let length = |entry: &Entry| (19 + entry.name.len() + 1).next_multiple_of(8);
     let mut bytes = Vec::new();
-    let mut position = open.position.get();
-    for entry in entries.iter().skip(position as usize) {
-        let length = (19 + entry.name.len() + 1).next_multiple_of(8);
-        if bytes.len() + length > room {
+    // The next call could not continue between entries that share a position.
+    for group in unread.chunk_by(|one, other| one.1 == other.1) {
+        if bytes.len() + group.iter().map(|(entry, _)| length(entry)).sum::<usize>() > room {
             if bytes.is_empty() {
                 return Err(EINVAL);
             }
             break;
         }
-        position += 1;
-        let (end, kind) = (bytes.len() + length, (entry.kind >> 12) as u8);
-        bytes.extend(entry.number.to_le_bytes());
-        bytes.extend(position.to_le_bytes());
-        bytes.extend((length as u16).to_le_bytes());
-        bytes.extend((!old).then_some(kind));
-        bytes.extend(&entry.name);
-        bytes.resize(end - 1, 0);
-        bytes.push(if old { kind } else { 0 });
+        for (entry, next) in group {
+            position = *next;
+            let (end, kind) = (bytes.len() + length(entry), (entry.kind >> 12) as u8);
+            bytes.extend(entry.number.to_le_bytes());
+            bytes.extend(position.to_le_bytes());
+            bytes.extend((length(entry) as u16).to_le_bytes());
+            bytes.extend((!old).then_some(kind));
+            bytes.extend(&entry.name);
+            bytes.resize(end - 1, 0);
+            bytes.push(if old { kind } else { 0 });
+        }
     }
     user::put_bytes(buffer, bytes.len(), &bytes)?;
     open.position.set(position);
