@@ -37,3 +37,8 @@ fn ended_waits_and_watches_take_no_memory() {
 fn readers_of_a_large_directory_keep_only_their_positions() {
     passes(include_str!("programs/ageing/directory.c"));
 }
+
+#[test]
+fn code_that_is_changed_through_a_shared_mapping_is_rewritten_again() {
+    passes(include_str!("programs/ageing/changed_code.c"));
+}

@@ -134,6 +134,8 @@ pub struct Pages {
     derived: RefCell<Option<Rc<dyn Any>>>,
     /// How often the contents have changed.
     changes: Cell<u64>,
+    /// Whether the next change must be noticed. Then no shared mapping has a writable page.
+    is_write_protected: Cell<bool>,
     quota: Option<Rc<Quota>>,
 }
 
@@ -158,6 +160,7 @@ impl Pages {
             Source::Pages(..) => u64::MAX,
         };
         Pages {
+            is_write_protected: Cell::new(matches!(source, Source::Image(..))),
             source,
             from_source: Cell::new(bytes),
             cached: RefCell::new(BTreeMap::new()),
@@ -192,6 +195,7 @@ impl Pages {
         if let Some(known) = known {
             return Ok(known.downcast().expect("callers ask for one type"));
         }
+        self.write_protect();
         let changes = self.changes.get();
         let made = Rc::new(make()?);
         if changes == self.changes.get() {
@@ -205,7 +209,17 @@ impl Pages {
         self.derived.borrow().is_some()
     }
 
+    /// Makes the next write through a shared mapping fault.
+    fn write_protect(&self) {
+        if !self.is_write_protected.replace(true) && self.cached.borrow().values().any(|frame| frame.users() > 1) {
+            super::unmap_everywhere(false, |area, pages| {
+                (area.shared && area.protection.write && core::ptr::eq(pages, self)).then_some(0..u64::MAX)
+            });
+        }
+    }
+
     fn change(&self) {
+        self.is_write_protected.set(false);
         self.changes.set(self.changes.get() + 1);
         self.derived.take();
     }
@@ -324,6 +338,7 @@ impl Pages {
     /// Whether programs may write page `index` through a shared mapping without a fault.
     pub fn may_be_written(&self, index: u64) -> bool {
         match &self.source {
+            _ if self.is_write_protected.get() => false,
             Source::Stored(stored, _) => stored.mapped.borrow().contains_key(&index),
             _ => true,
         }
