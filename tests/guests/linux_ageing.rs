@@ -42,3 +42,8 @@ fn readers_of_a_large_directory_keep_only_their_positions() {
 fn code_that_is_changed_through_a_shared_mapping_is_rewritten_again() {
     passes(include_str!("programs/ageing/changed_code.c"));
 }
+
+#[test]
+fn oom_score_adj_chooses_the_process_that_is_killed() {
+    passes(include_str!("programs/ageing/oom_score.c"));
+}

@@ -11,7 +11,7 @@ use lockstep_runtime::{pv, report};
 
 use crate::memory::frames::{self, PAGE};
 use crate::memory::{self, Limits, user};
-use crate::process::{self, Process, credentials, limits, thread};
+use crate::process::{self, Process, credentials, limits, oom, thread};
 use crate::sched::{self, Timer, WaitQueue};
 use crate::{clock, fs};
 
@@ -63,7 +63,8 @@ fn free_caches() -> bool {
     }
 }
 
-/// A container that is beyond its limit loses its processes first.
+/// Sizes count with `oom_score_adj`. A container that is beyond its limit loses its processes first. Exempt processes
+/// come last, where Linux would panic.
 fn kill_largest() {
     let lives = |process: &Rc<Process>| process.threads.borrow().iter().any(|thread| !thread.is_ending());
     let living: Vec<_> =
@@ -76,16 +77,20 @@ fn kill_largest() {
         namespace.memory_limit_mib.get().is_some_and(|limit| bytes.sum::<u64>() >> 20 >= limit)
     }));
     let is_greedy = |process: &Process| greedy.iter().any(|namespace| Rc::ptr_eq(&process.namespace, namespace));
-    let Some((memory, largest)) = living.iter().max_by_key(|(memory, it)| (is_greedy(it), memory.borrow().weight()))
-    else {
-        return;
-    };
+    let largest = living.iter().max_by_key(|(memory, it)| {
+        let badness = oom::badness(it);
+        (badness.is_some(), is_greedy(it), badness, memory.borrow().weight())
+    });
+    let Some((memory, largest)) = largest else { return };
     let (name, mib) = (user::text(&largest.program.borrow().name), (memory.borrow().resident().0 * PAGE) >> 20);
     report!("linux: out of memory: killed {name}[{}], which had {mib} MiB", largest.id);
     let say = largest.namespace.say.borrow().as_ref().and_then(Weak::upgrade);
     if let Some(say) = say {
-        let why =
-            if is_greedy(largest) { "this service is beyond its mem_limit" } else { "it was the VM's largest process" };
+        let why = match () {
+            () if is_greedy(largest) => "this service is beyond its mem_limit",
+            () if living.iter().any(|(_, it)| it.oom_adjustment.get() != 0) => "it had the VM's highest oom_score",
+            () => "it was the VM's largest process",
+        };
         say(&alloc::format!("out of memory: killed {name}, which had {mib} MiB, because {why}"));
     }
     living.iter().filter(|(other, _)| Rc::ptr_eq(other, memory)).for_each(|(_, process)| process.end_for_memory());

@@ -9,6 +9,7 @@ pub mod ids;
 pub mod incident;
 pub mod limits;
 pub mod namespace;
+pub mod oom;
 pub mod personality;
 pub mod resume;
 pub mod scheduling;
@@ -100,6 +101,8 @@ pub struct Process {
     pub personality: Cell<u32>,
     /// Whether it has asked not to get huge pages. It gets none anyway.
     pub no_huge_pages: Cell<bool>,
+    /// `oom_score_adj`
+    pub oom_adjustment: oom::Adjustment,
     /// The commands of `membarrier` for which it has registered.
     pub barriers: Cell<u32>,
     /// The program's path and arguments, for `/proc`.
@@ -214,6 +217,7 @@ impl Process {
             has_executed: Cell::new(false),
             personality: Cell::new(0),
             no_huge_pages: Cell::new(false),
+            oom_adjustment: oom::Adjustment::default(),
             barriers: Cell::new(0),
             program: RefCell::default(),
             timers: Timers::default(),
@@ -235,6 +239,7 @@ impl Process {
             session: parent.session.clone(),
             personality: parent.personality.clone(),
             no_huge_pages: parent.no_huge_pages.clone(),
+            oom_adjustment: parent.oom_adjustment.clone(),
             barriers: parent.barriers.clone(),
             program: RefCell::new(Program { name: creator.name(), ..parent.program.borrow().clone() }),
             limits: parent.limits.clone(),

@@ -3,11 +3,12 @@
 use alloc::format;
 use alloc::string::String;
 
-use super::Content::{Fixed, Number, Text, TextOf};
-use super::Table;
+use super::Content::{Fixed, Number, SettingOf, Text, TextOf};
+use super::{Subject, Table};
+use crate::errno::{Answer, EINVAL};
 use crate::memory::frames::{self, PAGE};
 use crate::memory::{MOST_AREAS, Memory, page_map, pages, usage};
-use crate::process::Process;
+use crate::process::{Process, oom};
 
 pub const FILES: Table = &[
     ("meminfo", Text(usage::meminfo)),
@@ -22,9 +23,15 @@ pub const FILES: Table = &[
 
 pub const OF_PROCESS: Table = &[
     ("maps", TextOf(|subject| of(&subject.process, |memory| memory.maps(false)))),
+    ("oom_score", TextOf(|subject| format!("{}\n", oom::score(&subject.process)))),
+    ("oom_score_adj", SettingOf(|subject| format!("{}\n", subject.process.oom_adjustment.get()), adjust_oom_score)),
     ("smaps", TextOf(|subject| of(&subject.process, |memory| memory.maps(true)))),
     ("statm", TextOf(|subject| of(&subject.process, Memory::statm))),
 ];
+
+fn adjust_oom_score(subject: &Subject, text: &str) -> Answer<()> {
+    subject.process.oom_adjustment.set(text.parse().map_err(|_| EINVAL)?)
+}
 
 /// Describes the memory of a process, unless it has ended.
 fn of<T: Default>(process: &Process, describe: impl Fn(&Memory) -> T) -> T {
