@@ -47,3 +47,8 @@ fn code_that_is_changed_through_a_shared_mapping_is_rewritten_again() {
 fn oom_score_adj_chooses_the_process_that_is_killed() {
     passes(include_str!("programs/ageing/oom_score.c"));
 }
+
+#[test]
+fn a_loopback_connection_replaces_one_in_time_wait_with_its_first_syn() {
+    passes(include_str!("programs/ageing/time_wait.c"));
+}

@@ -323,6 +323,8 @@ impl Connection {
             segment.stamps.is_some_and(|stamps| self.timestamps && is_before(self.recent.0, stamps.value));
         let newer =
             newer_stamp || position(segment.seq, self.peer_first, self.receiver.next) >= self.receiver.next as i64;
-        self.state == State::TimeWait && segment.syn.is_some() && segment.ack.is_none() && newer
+        // Loopback has no old segments, and can reuse a port before the clock advances either number.
+        let is_new = newer || self.device == Device::Loopback;
+        self.state == State::TimeWait && segment.syn.is_some() && segment.ack.is_none() && is_new
     }
 }
