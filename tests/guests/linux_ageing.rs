@@ -1,8 +1,11 @@
 //! Tests what a Linux guest meets only after a long time, or with much data. Each program in `programs/ageing` asserts
 //! what holds on Linux.
 
+use std::io::{BufRead, BufReader};
+use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 const LOCKSTEP: &str = env!("CARGO_BIN_EXE_lockstep");
 
@@ -51,4 +54,20 @@ fn oom_score_adj_chooses_the_process_that_is_killed() {
 #[test]
 fn a_loopback_connection_replaces_one_in_time_wait_with_its_first_syn() {
     passes(include_str!("programs/ageing/time_wait.c"));
+}
+
+#[test]
+fn timers_of_the_wall_clock_follow_its_step_after_a_pause() {
+    let directory = tempfile::tempdir().unwrap();
+    let control = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let mut command = guest(directory.path(), include_str!("programs/ageing/wall_clock.c"), &["--control", &control]);
+    let mut running = command.stdout(Stdio::piped()).spawn().unwrap();
+    for line in BufReader::new(running.stdout.take().unwrap()).lines() {
+        println!("{}", line.unwrap());
+        // The program gives the verdict, and may end before `resume` has its answer.
+        Command::new(LOCKSTEP).args(["pause", &control]).status().unwrap();
+        std::thread::sleep(Duration::from_secs(2));
+        Command::new(LOCKSTEP).args(["resume", &control]).status().unwrap();
+    }
+    assert!(running.wait().unwrap().success());
 }

@@ -73,11 +73,63 @@ pub fn timespec(ns: u64) -> [u64; 2] {
     [ns / 1_000_000_000, ns % 1_000_000_000]
 }
 
-/// The time of [`now_ns`] at which the clock `id` reaches `ns`.
-pub fn deadline(id: u64, ns: u64) -> Answer {
-    Ok(match id as u32 {
-        CLOCK_REALTIME | CLOCK_REALTIME_ALARM | CLOCK_TAI => ns.saturating_sub(wall_offset_ns()),
-        CLOCK_MONOTONIC | CLOCK_BOOTTIME | CLOCK_BOOTTIME_ALARM => ns,
-        _ => return Err(EINVAL),
-    })
+/// A clock that timers can follow.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub enum Base {
+    /// [`now_ns`]
+    #[default]
+    Monotonic,
+    /// [`wall_ns`], which steps after a pause and when the host's clock is set.
+    Wall,
+}
+
+impl Base {
+    /// That of the clock `id`.
+    pub fn of(id: u64) -> Answer<Self> {
+        match id as u32 {
+            CLOCK_REALTIME | CLOCK_REALTIME_ALARM | CLOCK_TAI => Ok(Base::Wall),
+            CLOCK_MONOTONIC | CLOCK_BOOTTIME | CLOCK_BOOTTIME_ALARM => Ok(Base::Monotonic),
+            _ => Err(EINVAL),
+        }
+    }
+
+    fn offset_ns(self) -> u64 {
+        if self == Base::Wall { wall_offset_ns() } else { 0 }
+    }
+
+    /// Its time, as exact as [`now_ns`].
+    pub fn now_ns(self) -> u64 {
+        now_ns() + self.offset_ns()
+    }
+
+    /// Its time, as exact as [`coarse_ns`].
+    pub fn coarse_ns(self) -> u64 {
+        coarse_ns() + self.offset_ns()
+    }
+}
+
+/// A time of a clock, in nanoseconds.
+#[derive(Clone, Copy)]
+pub struct Deadline(pub Base, pub u64);
+
+impl Deadline {
+    /// A time of [`now_ns`].
+    pub fn monotonic(ns: u64) -> Self {
+        Deadline(Base::Monotonic, ns)
+    }
+
+    /// The time of [`now_ns`] at which it passes, unless its clock steps.
+    pub fn monotonic_ns(self) -> u64 {
+        self.1.saturating_sub(self.0.offset_ns())
+    }
+
+    /// Whether its clock had reached it at the newest event.
+    pub fn has_passed(self) -> bool {
+        self.1 <= self.0.coarse_ns()
+    }
+}
+
+/// The time `ns` of the clock `id`.
+pub fn deadline(id: u64, ns: u64) -> Answer<Deadline> {
+    Ok(Deadline(Base::of(id)?, ns))
 }

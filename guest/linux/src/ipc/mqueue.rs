@@ -16,6 +16,7 @@ use linux_raw_sys::general::{
 };
 use lockstep_runtime::single::Single;
 
+use crate::clock::Deadline;
 use crate::errno::{
     Answer, EACCES, EAGAIN, EBUSY, EEXIST, EINVAL, EMFILE, EMSGSIZE, ENAMETOOLONG, ENOENT, ENOMEM, ENOSPC, ETIMEDOUT,
 };
@@ -148,7 +149,7 @@ pub fn unlink(name: &[u8]) -> Answer<()> {
 }
 
 /// How long a call waits: not at all, or until a deadline if there is one.
-pub type Patience = Option<Option<u64>>;
+pub type Patience = Option<Option<Deadline>>;
 
 impl Queue {
     /// The number of messages in it.
@@ -158,7 +159,7 @@ impl Queue {
 
     fn wait<T>(&self, patience: Patience, mut attempt: impl FnMut() -> Option<T>) -> Answer<T> {
         match patience {
-            Some(deadline_ns) => sched::wait(&[&self.changed], deadline_ns, attempt)?.ok_or(ETIMEDOUT),
+            Some(deadline) => sched::wait_until(&[&self.changed], deadline, attempt)?.ok_or(ETIMEDOUT),
             None => attempt().ok_or(EAGAIN),
         }
     }

@@ -8,6 +8,7 @@ use core::cell::Cell;
 use linux_raw_sys::general::{FUTEX_OWNER_DIED, FUTEX_TID_MASK, FUTEX_WAITERS};
 use lockstep_runtime::single::Single;
 
+use crate::clock::Deadline;
 use crate::errno::{Answer, EAGAIN, EDEADLK, EINVAL, EPERM, ESRCH, ETIMEDOUT};
 use crate::memory::{self, FutexKey, user};
 use crate::process::namespace::{meant, shown};
@@ -90,23 +91,23 @@ fn expect(address: u64, value: u32) -> Answer<FutexKey> {
 }
 
 /// Waits for a wake with one of these bits, if the word has this value.
-pub fn wait(address: u64, value: u32, bits: u32, deadline_ns: Option<u64>) -> Answer<()> {
+pub fn wait(address: u64, value: u32, bits: u32, deadline: Option<Deadline>) -> Answer<()> {
     let waiter = Waiter::new(expect(address, value)?, bits);
-    let wait = || sched::wait(&[&waiter.queue], deadline_ns, || waiter.is_woken().then_some(()));
+    let wait = || sched::wait_until(&[&waiter.queue], deadline, || waiter.is_woken().then_some(()));
     // A restart would begin a relative time-out again.
-    let woken = if deadline_ns.is_some() { signal::until_handler(wait) } else { wait() };
+    let woken = if deadline.is_some() { signal::until_handler(wait) } else { wait() };
     waiter.leave();
     woken?.ok_or(ETIMEDOUT)
 }
 
 /// Waits for a wake of any word, if all have their values. Returns its index.
-pub fn wait_for_any(words: &[(u64, u32)], deadline_ns: Option<u64>) -> Answer {
+pub fn wait_for_any(words: &[(u64, u32)], deadline: Option<Deadline>) -> Answer {
     // A page that is missing may have to be read from the disk, and other threads run meanwhile.
     words.iter().try_for_each(|&(address, _)| look(address).map(drop))?;
     let keys = words.iter().map(|&(address, value)| expect(address, value)).collect::<Answer<Vec<_>>>()?;
     let waiters: Vec<_> = keys.into_iter().map(|key| Waiter::new(key, ANY)).collect();
     let queues: Vec<_> = waiters.iter().map(|waiter| &waiter.queue).collect();
-    let woken = sched::wait(&queues, deadline_ns, || waiters.iter().rposition(|waiter| waiter.is_woken()));
+    let woken = sched::wait_until(&queues, deadline, || waiters.iter().rposition(|waiter| waiter.is_woken()));
     waiters.iter().for_each(|waiter| waiter.leave());
     Ok(woken?.ok_or(ETIMEDOUT)? as u64)
 }
@@ -133,7 +134,7 @@ pub fn requeue(from: u64, value: Option<u32>, to: u64, wakes: usize, moves: usiz
 
 /// Takes a lock whose word has the number of its owner (`FUTEX_LOCK_PI`). Fails with EAGAIN instead of waiting unless
 /// it `waits`.
-pub fn lock(address: u64, waits: bool, deadline_ns: Option<u64>) -> Answer<()> {
+pub fn lock(address: u64, waits: bool, deadline: Option<Deadline>) -> Answer<()> {
     let this = shown(thread::current().id);
     let mut awaited = None;
     loop {
@@ -159,7 +160,7 @@ pub fn lock(address: u64, waits: bool, deadline_ns: Option<u64>) -> Answer<()> {
         awaited = Some(shown(owner.id));
         let waiter = Waiter::new(key, ANY);
         let changed = || (waiter.is_woken() || process::find_thread(owner.id).is_err()).then_some(());
-        let woken = sched::wait(&[&waiter.queue, &owner.ended], deadline_ns, changed);
+        let woken = sched::wait_until(&[&waiter.queue, &owner.ended], deadline, changed);
         waiter.leave();
         if look(address)?.1 & FUTEX_TID_MASK == this {
             return Ok(());

@@ -12,6 +12,7 @@ use lockstep_runtime::{console, ring0, safepoint, time};
 use crate::arch::entry;
 use crate::clock;
 
+pub mod clock_steps;
 pub mod load;
 mod lock;
 mod share;
@@ -20,8 +21,8 @@ mod wait;
 
 pub use lock::{Lock, Locked, alone};
 pub use share::Share;
-pub use timers::{Timer, at, cancel, check_alarm};
-pub use wait::{Reason, WaitQueue, Waits, Watcher, end_wait, sleep, wait, wait_uninterrupted};
+pub use timers::{Timer, at, at_deadline, cancel, check_alarm};
+pub use wait::{Reason, WaitQueue, Waits, Watcher, end_wait, sleep, wait, wait_uninterrupted, wait_until};
 
 /// A thread, as far as the scheduler knows it.
 pub trait Task {
@@ -241,7 +242,9 @@ fn next() -> Rc<dyn Task> {
 /// Handles events of devices, and timers that have expired.
 fn poll_devices() {
     (devices().poll)();
-    timers::run_expired();
+    clock_steps::poll();
+    timers::run_expired(clock::Base::Monotonic);
+    timers::run_expired(clock::Base::Wall);
 }
 
 fn before_run(is_brief: bool) {

@@ -9,7 +9,7 @@ use lockstep_runtime::single::Single;
 use lockstep_runtime::{safepoint, time};
 
 use super::{Reason, Task};
-use crate::clock;
+use crate::clock::{self, Base, Deadline};
 
 /// What happens when a timer expires.
 pub enum Timer {
@@ -20,14 +20,15 @@ pub enum Timer {
 }
 
 struct Timers {
-    /// By their time and their number.
-    set: BTreeMap<(u64, u64), Timer>,
+    /// For each [`Base`], by their time and their number.
+    sets: [BTreeMap<(u64, u64), Timer>; 2],
     last_number: u64,
     /// The machine's alarm, as it was last set.
     alarm_ns: u64,
 }
 
-static TIMERS: Single<Timers> = Single::new(Timers { set: BTreeMap::new(), last_number: 0, alarm_ns: u64::MAX });
+static TIMERS: Single<Timers> =
+    Single::new(Timers { sets: [const { BTreeMap::new() }; 2], last_number: 0, alarm_ns: u64::MAX });
 
 /// A timer was set for a time before the alarm.
 static IS_ALARM_LATE: AtomicBool = AtomicBool::new(false);
@@ -37,11 +38,16 @@ const SHORTEST_SLICE_NS: u64 = 150_000;
 
 /// Sets a timer for `time_ns` of the clock. Returns its key for [`cancel`].
 pub fn at(time_ns: u64, timer: Timer) -> (u64, u64) {
+    at_deadline(Deadline::monotonic(time_ns), timer)
+}
+
+/// The same for any clock.
+pub fn at_deadline(deadline @ Deadline(base, time_ns): Deadline, timer: Timer) -> (u64, u64) {
     let timers = &mut *TIMERS.borrow_mut();
     timers.last_number += 1;
     let key = (time_ns, timers.last_number);
-    timers.set.insert(key, timer);
-    if time_ns < timers.alarm_ns {
+    timers.sets[base as usize].insert(key, timer);
+    if deadline.monotonic_ns() < timers.alarm_ns {
         IS_ALARM_LATE.store(true, Relaxed);
     }
     key
@@ -49,17 +55,17 @@ pub fn at(time_ns: u64, timer: Timer) -> (u64, u64) {
 
 /// Removes a timer.
 pub fn cancel(key: (u64, u64)) {
-    let removed = TIMERS.borrow_mut().set.remove(&key);
+    let removed = TIMERS.borrow_mut().sets.iter_mut().find_map(|set| set.remove(&key));
     drop(removed);
 }
 
-/// Runs the timers that have expired. One that is set meanwhile waits for the next call, so that this ends.
-pub(super) fn run_expired() {
-    let (now, last_number) = (clock::coarse_ns(), TIMERS.borrow_mut().last_number);
+/// Runs a clock's timers that have expired. One that is set meanwhile waits for the next call, so that this ends.
+pub(super) fn run_expired(base: Base) {
+    let (now, last_number) = (base.coarse_ns(), TIMERS.borrow_mut().last_number);
     let mut from = (0, 0);
     loop {
         let timer = {
-            let set = &mut TIMERS.borrow_mut().set;
+            let set = &mut TIMERS.borrow_mut().sets[base as usize];
             let mut expired = set.range(from..=(now, u64::MAX)).map(|(key, _)| *key);
             let Some(key) = expired.find(|key| key.1 <= last_number) else { return };
             from = key;
@@ -116,6 +122,9 @@ pub(super) fn set_alarm_for_sleep() {
 
 impl Timers {
     fn first_ns(&self) -> u64 {
-        self.set.first_key_value().map_or(u64::MAX, |(key, _)| key.0)
+        let first = |base| {
+            self.sets[base as usize].first_key_value().map_or(u64::MAX, |(key, _)| Deadline(base, key.0).monotonic_ns())
+        };
+        first(Base::Monotonic).min(first(Base::Wall))
     }
 }

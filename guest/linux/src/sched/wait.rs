@@ -4,8 +4,8 @@ use alloc::rc::{Rc, Weak};
 use alloc::vec::Vec;
 use core::cell::{Cell, RefCell};
 
-use super::{Task, Timer, at, cancel, current, make_ready, switch};
-use crate::clock;
+use super::{Task, Timer, at_deadline, cancel, current, make_ready, switch};
+use crate::clock::Deadline;
 use crate::errno::{Answer, RESTART};
 
 /// Is notified each time a queue is woken, as an `epoll` is for a file that it watches.
@@ -87,10 +87,10 @@ impl WaitQueue {
 }
 
 /// Suspends the running thread for one wait.
-fn block(thread: &Rc<dyn Task>, queues: &[&WaitQueue], deadline_ns: Option<u64>) {
+fn block(thread: &Rc<dyn Task>, queues: &[&WaitQueue], deadline: Option<Deadline>) {
     let wait = thread.waits().begin();
     queues.iter().for_each(|queue| queue.add_thread(thread, wait));
-    let timer = deadline_ns.map(|end| at(end, Timer::Wake(Rc::downgrade(thread), wait)));
+    let timer = deadline.map(|end| at_deadline(end, Timer::Wake(Rc::downgrade(thread), wait)));
     switch();
     timer.into_iter().for_each(cancel);
     // A queue that is never woken would keep the thread and its stack for ever.
@@ -102,6 +102,15 @@ fn block(thread: &Rc<dyn Task>, queues: &[&WaitQueue], deadline_ns: Option<u64>)
 pub fn wait<T>(
     queues: &[&WaitQueue],
     deadline_ns: Option<u64>,
+    attempt: impl FnMut() -> Option<T>,
+) -> Answer<Option<T>> {
+    wait_until(queues, deadline_ns.map(Deadline::monotonic), attempt)
+}
+
+/// Like [`wait`], with a deadline of any clock.
+pub fn wait_until<T>(
+    queues: &[&WaitQueue],
+    deadline: Option<Deadline>,
     mut attempt: impl FnMut() -> Option<T>,
 ) -> Answer<Option<T>> {
     let thread = current();
@@ -112,10 +121,10 @@ pub fn wait<T>(
         if thread.interrupted() {
             return Err(RESTART);
         }
-        if deadline_ns.is_some_and(|end| clock::coarse_ns() >= end) {
+        if deadline.is_some_and(Deadline::has_passed) {
             return Ok(None);
         }
-        block(&thread, queues, deadline_ns);
+        block(&thread, queues, deadline);
     }
 }
 
@@ -125,7 +134,7 @@ pub fn sleep(queue: &WaitQueue, deadline_ns: Option<u64>) -> Reason {
     if thread.interrupted() {
         return Reason::Interrupted;
     }
-    block(&thread, &[queue], deadline_ns);
+    block(&thread, &[queue], deadline_ns.map(Deadline::monotonic));
     thread.waits().reason()
 }
 

@@ -10,13 +10,14 @@ use core::cell::{Cell, RefCell};
 
 use linux_raw_sys::general::{CLOCK_MONOTONIC, ITIMER_PROF, ITIMER_REAL, ITIMER_VIRTUAL, SIGALRM, SIGPROF, SIGVTALRM};
 
+use crate::clock::{Base, Deadline};
 use crate::errno::{Answer, EAGAIN, EINVAL, ESRCH};
 use crate::process::Process;
 use crate::process::limits::Charge;
 use crate::process::thread::Thread;
 use crate::process::usage::CpuClock;
+use crate::sched;
 use crate::signal::{self, Sent};
-use crate::{clock, sched};
 
 /// How long a periodic timer pauses at least when its signal is ignored.
 const IGNORED_PAUSE_NS: u64 = 10_000_000;
@@ -146,11 +147,18 @@ impl Timer {
         timer
     }
 
+    /// The clock that it follows, unless it measures processor time.
+    fn base(&self) -> Base {
+        match self.clock {
+            Clock::Time(id) if self.absolute.get() => Base::of(id.into()).unwrap_or_default(),
+            _ => Base::Monotonic,
+        }
+    }
+
     /// The time of its clock, or `None` if that has measured a thread or process that is gone.
     fn now(&self) -> Option<u64> {
         match &self.clock {
-            Clock::Time(id) if self.absolute.get() && matches!(id, 0 | 8 | 11) => Some(clock::wall_ns()),
-            Clock::Time(_) => Some(clock::now_ns()),
+            Clock::Time(_) => Some(self.base().now_ns()),
             Clock::Cpu(clock) => clock.read(),
         }
     }
@@ -195,11 +203,10 @@ impl Timer {
         self.alarm.take().into_iter().for_each(sched::cancel);
         self.due.set(due);
         self.expired.set(false);
-        if let (Some(due), Clock::Time(id), Target::Process | Target::Thread(_)) = (due, &self.clock, &self.target) {
-            let at = if self.absolute.get() { clock::deadline((*id).into(), due).unwrap_or(due) } else { due };
+        if let (Some(due), Clock::Time(_), Target::Process | Target::Thread(_)) = (due, &self.clock, &self.target) {
             let timer = Rc::downgrade(self);
             let expire = move || timer.upgrade().iter().for_each(Timer::expire);
-            self.alarm.set(Some(sched::at(at, sched::Timer::Call(Rc::new(expire)))));
+            self.alarm.set(Some(sched::at_deadline(Deadline(self.base(), due), sched::Timer::Call(Rc::new(expire)))));
         }
     }
 

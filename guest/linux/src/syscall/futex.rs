@@ -10,6 +10,7 @@ use linux_raw_sys::general::{
 };
 
 use crate::arch::entry::Registers;
+use crate::clock::Deadline;
 use crate::errno::{Answer, EFAULT, EINVAL, ENOSYS};
 use crate::memory::user;
 use crate::process::futex::{self, ANY};
@@ -18,7 +19,7 @@ use crate::process::{self, thread};
 use crate::{clock, signal};
 
 /// The deadline for a time of a clock. A null pointer means none.
-fn deadline(clock: u32, time: u64) -> Answer<Option<u64>> {
+fn deadline(clock: u32, time: u64) -> Answer<Option<Deadline>> {
     (time != 0).then(|| clock::deadline(clock.into(), user::get_timespec(time)?)).transpose()
 }
 
@@ -50,7 +51,7 @@ pub fn futex(r: &mut Registers) -> Answer {
     // Signals never make a lock fail.
     let lock = |address, deadline| signal::always_restarted(futex::lock(address, true, deadline));
     match operation {
-        FUTEX_WAIT => futex::wait(address, value as u32, ANY, user::after_timespec(time)?)?,
+        FUTEX_WAIT => futex::wait(address, value as u32, ANY, user::after_timespec(time)?.map(Deadline::monotonic))?,
         FUTEX_WAIT_BITSET | FUTEX_WAKE_BITSET if bits == 0 => return Err(EINVAL),
         FUTEX_WAIT_BITSET => futex::wait(address, value as u32, bits, deadline(clock, time)?)?,
         FUTEX_WAKE => return wake(ANY),

@@ -8,7 +8,7 @@ use linux_raw_sys::general::{
 };
 
 use crate::arch::entry::Registers;
-use crate::clock::{self, timespec};
+use crate::clock::{self, Base, Deadline, timespec};
 use crate::errno::{Answer, EINVAL, EOPNOTSUPP};
 use crate::event::timerfd::TimerFile;
 use crate::fs::files::Open;
@@ -52,16 +52,20 @@ pub fn time(r: &mut Registers) -> Answer {
     Ok(s)
 }
 
-fn sleep_until(end: u64, left: u64) -> Answer {
-    let slept = signal::until_handler(|| sched::wait::<()>(&[], Some(end), || None));
+fn sleep_for(ns: u64, left: u64) -> Answer {
+    sleep_until(Deadline::monotonic(clock::now_ns().saturating_add(ns)), left)
+}
+
+fn sleep_until(end: Deadline, left: u64) -> Answer {
+    let slept = signal::until_handler(|| sched::wait_until::<()>(&[], Some(end), || None));
     if slept.is_err() {
-        user::put_option(left, timespec(end.saturating_sub(clock::now_ns())))?;
+        user::put_option(left, timespec(end.monotonic_ns().saturating_sub(clock::now_ns())))?;
     }
     slept.map(|_| 0)
 }
 
 pub fn nanosleep(r: &mut Registers) -> Answer {
-    sleep_until(clock::now_ns().saturating_add(get_timespec(r.rdi)?), r.rsi)
+    sleep_for(get_timespec(r.rdi)?, r.rsi)
 }
 
 pub fn clock_nanosleep(r: &mut Registers) -> Answer {
@@ -78,8 +82,8 @@ pub fn clock_nanosleep(r: &mut Registers) -> Answer {
     if is_absolute {
         return sleep_until(clock::deadline(id, ns)?, 0);
     }
-    clock::deadline(id, 0)?;
-    sleep_until(clock::now_ns().saturating_add(ns), left)
+    Base::of(id)?;
+    sleep_for(ns, left)
 }
 
 /// Sleeps until a process has used processor time. It cannot use more than the time that passes.
@@ -89,7 +93,7 @@ fn sleep_on_cpu_clock(id: u64, is_absolute: bool, time: u64, left: u64) -> Answe
         let missing @ 1.. = end.saturating_sub(read_clock(id)?) else { return Ok(0) };
         /// Otherwise the last microseconds of a process that waits would keep the kernel busy.
         const LEAST_NS: u64 = 1_000_000;
-        if let Err(error) = sleep_until(clock::now_ns().saturating_add(missing.max(LEAST_NS)), 0) {
+        if let Err(error) = sleep_for(missing.max(LEAST_NS), 0) {
             user::put_option(if is_absolute { 0 } else { left }, timespec(end.saturating_sub(read_clock(id)?)))?;
             return Err(error);
         }
@@ -102,11 +106,11 @@ fn timer_file(descriptor: u64) -> Answer<Rc<Open>> {
 }
 
 pub fn timerfd_create(r: &mut Registers) -> Answer {
-    clock::deadline(r.rdi, 0)?;
+    let base = Base::of(r.rdi)?;
     if r.rdi as u32 == CLOCK_TAI || r.rsi as u32 & !(TFD_CLOEXEC | TFD_NONBLOCK) != 0 {
         return Err(EINVAL);
     }
-    Files::add(Open::new(TimerFile::new(r.rdi), r.rsi as u32 | O_RDWR))
+    Files::add(Open::new(TimerFile::new(base), r.rsi as u32 | O_RDWR))
 }
 
 pub fn timerfd_gettime(r: &mut Registers) -> Answer {
@@ -119,7 +123,6 @@ pub fn timerfd_gettime(r: &mut Registers) -> Answer {
 pub fn timerfd_settime(r: &mut Registers) -> Answer {
     let [descriptor, flags, new, old, ..] = r.arguments();
     let (interval, first) = (get_timespec(new)?, get_timespec(new + 16)?);
-    // No program can set the clock, so nothing cancels a timer.
     if flags as u32 & !(TFD_TIMER_ABSTIME | TFD_TIMER_CANCEL_ON_SET) != 0 {
         return Err(EINVAL);
     }
@@ -127,5 +130,5 @@ pub fn timerfd_settime(r: &mut Registers) -> Answer {
     let timer: &TimerFile = open.file.as_any().downcast_ref().ok_or(EINVAL)?;
     let (old_interval, left) = timer.get();
     user::put_option(old, [timespec(old_interval), timespec(left)])?;
-    timer.set(first, flags as u32 & TFD_TIMER_ABSTIME != 0, interval).map(|()| 0)
+    timer.set(first, flags as u32, interval).map(|()| 0)
 }
