@@ -71,3 +71,8 @@ fn timers_of_the_wall_clock_follow_its_step_after_a_pause() {
     }
     assert!(running.wait().unwrap().success());
 }
+
+#[test]
+fn writes_through_a_mapping_survive_an_overflow_of_the_file_cache() {
+    passes(include_str!("programs/ageing/mapped_writes.c"));
+}

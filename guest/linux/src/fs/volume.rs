@@ -407,7 +407,10 @@ impl VolumeNode {
 
     /// Whether it has state that is not on the disk.
     fn is_needed(&self) -> bool {
-        self.must_be_written() || self.error.get().is_some() || self.attributes.get().links == 0
+        self.must_be_written()
+            || self.pages.as_ref().is_some_and(|pages| pages.may_have_mapped_writes())
+            || self.error.get().is_some()
+            || self.attributes.get().links == 0
     }
 
     /// Updates the attributes after an operation has changed them on the disk.

@@ -603,6 +603,11 @@ impl Pages {
         Ok(())
     }
 
+    /// Whether programs may have written pages that [`look_at_mapped`](Self::look_at_mapped) has yet to find.
+    pub fn may_have_mapped_writes(&self) -> bool {
+        matches!(&self.source, Source::Stored(stored, _) if !stored.mapped.borrow().is_empty())
+    }
+
     /// Marks pages as dirty that programs have written through mappings. Returns whether any page is still mapped.
     pub fn look_at_mapped(&self) -> bool {
         let Source::Stored(stored, _) = &self.source else { return false };
