@@ -76,3 +76,8 @@ fn timers_of_the_wall_clock_follow_its_step_after_a_pause() {
 fn writes_through_a_mapping_survive_an_overflow_of_the_file_cache() {
     passes(include_str!("programs/ageing/mapped_writes.c"));
 }
+
+#[test]
+fn thousands_of_files_stay_cached_until_memory_is_short() {
+    passes(include_str!("programs/ageing/file_cache.c"));
+}

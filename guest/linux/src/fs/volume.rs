@@ -37,8 +37,12 @@ const LAST_WRITE_BACK_NS: u64 = 50_000_000;
 const READ_AHEAD: u64 = 64;
 /// Maximum number of pages in one read.
 const MOST_READ: u64 = 64;
-/// From this number of cached files on, unused ones are occasionally removed from the cache.
-const REMEMBERED: usize = 4096;
+/// Fewer cached files than this stay even when memory is short.
+const MIN_CACHED_FILES: usize = 4096;
+/// Each write-back visits all cached files.
+const MAX_CACHED_FILES: usize = 128 << 10;
+/// Between these bounds, a volume caches one file for this many pages of memory, rounded up to a power of two.
+const PAGES_PER_CACHED_FILE: usize = 8;
 
 pub(super) type System = FileSystem<Disk>;
 
@@ -125,11 +129,18 @@ pub fn write_back() {
     }
 }
 
-/// Frees cached pages that can be read from the disk again.
+/// Frees cached pages and files that can be read from the disk again.
 pub fn reclaim() {
     let Some(volumes) = VOLUMES.try_borrow_mut() else { return };
     for nodes in volumes.iter().filter_map(|volume| volume.nodes.try_borrow().ok()) {
         nodes.values().filter_map(|node| node.pages.as_ref()).for_each(|pages| pages.evict());
+    }
+    for mut nodes in volumes.iter().filter_map(|volume| volume.nodes.try_borrow_mut().ok()) {
+        if nodes.len() >= MIN_CACHED_FILES {
+            // Rewriting a program again would take more memory than this frees.
+            let is_program = |node: &VolumeNode| node.pages.as_ref().is_some_and(|pages| pages.has_derived());
+            nodes.retain(|_, node| node.is_used() || node.is_needed() || is_program(node));
+        }
     }
 }
 
@@ -272,7 +283,8 @@ impl Volume {
             }
         });
         let mut nodes = self.nodes.borrow_mut();
-        if nodes.len() >= REMEMBERED && nodes.len().is_power_of_two() {
+        let limit = (frames::usage().1 as usize / PAGES_PER_CACHED_FILE).clamp(MIN_CACHED_FILES, MAX_CACHED_FILES);
+        if nodes.len() >= limit && nodes.len().is_power_of_two() {
             nodes.retain(|_, node| node.is_used() || node.is_needed());
         }
         nodes.insert(number, node.clone());
@@ -304,7 +316,8 @@ impl Volume {
             let _ = system.commit();
         }
         drop(system);
-        let nodes: Vec<Rc<VolumeNode>> = self.nodes.borrow().values().cloned().collect();
+        let nodes: Vec<Rc<VolumeNode>> =
+            self.nodes.borrow().values().filter(|node| node.is_used() || node.is_needed()).cloned().collect();
         let mut mapped = false;
         for node in nodes {
             mapped |= node.pages.as_ref().is_some_and(|pages| pages.look_at_mapped());
