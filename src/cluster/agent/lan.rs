@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use lockstep_hypervisor::net::lan::Interface;
 
-use crate::scheduling::lan;
+use crate::scheduling::lan::{self, LanLink};
 use crate::state::View;
 
 /// The interface behind each label. A replica stays on its first one, even if a search would now find another.
@@ -21,7 +21,7 @@ impl Interfaces {
             let parent = self.0.get(&label).or(address.parent.as_ref()).map(String::as_str);
             let found = Interface::check_privileges().and_then(|()| Interface::find(address.ip, parent));
             self.0.extend(found.iter().map(|interface| (label.clone(), interface.name.clone())));
-            labels.insert(label, lan::value(found));
+            labels.insert(label, LanLink::new(found).encode());
         }
         labels
     }

@@ -42,7 +42,7 @@ use crate::records::{Host, Replica, history};
 use crate::scheduling::features;
 use crate::scheduling::lan;
 use crate::scheduling::scheduler::{Act, Place, decide};
-use crate::scheduling::sick_disk::{self, Sickness};
+use crate::scheduling::sick_disk::Sickness;
 use crate::scheduling::times::Times;
 use crate::spec::GATEWAY_LABEL;
 use crate::state::watcher::{Following, Seen, ViewResult};
@@ -487,7 +487,7 @@ impl Agent {
         host.uplink = self.settings.uplink.as_deref().map(plug::has_carrier);
         host.labels = self.settings.host.labels.clone();
         host.labels.extend(self.interfaces.labels(view, &self.processes.running()));
-        host.labels.extend(self.disk.sickness().map(|sickness| (sick_disk::LABEL.into(), sickness.to_string())));
+        host.labels.extend(self.disk.sickness().map(Sickness::label));
         if let Some(stage) = self.stage {
             host.labels.insert(shutdown::LABEL.into(), stage.as_str().into());
             // So no agent of any release chooses this host.

@@ -315,7 +315,7 @@ impl<'a> Fitting<'a> {
                 Ok(()) => {
                     let cut_off = wanted.spec.net.is_some() && agent.uplink == Some(false);
                     let taken: u64 = on_host(self.view, host).values().sum();
-                    let is_sick = agent.labels.contains_key(sick_disk::LABEL);
+                    let is_sick = sick_disk::Sickness::of(agent).is_some();
                     let has_equal_partner = self.has_equal_partner(wanted, host, agent);
                     fitting.push((
                         self.doubts(wanted, agent),

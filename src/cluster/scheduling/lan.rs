@@ -1,7 +1,8 @@
-//! Which hosts can give a VM its address on the LAN. Each agent has a label for each such address: its subnet there, or
-//! why it has none.
+//! Which hosts can give a VM its address on the LAN. Each agent announces its [`LanLink`] to each such address in a
+//! label.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 
 use lockstep_hypervisor::net::lan::{ALTERNATIVES, Interface};
 
@@ -10,9 +11,51 @@ use crate::spec::Spec;
 use crate::spec::address::Address;
 use crate::state::{View, Vm};
 
-const FAILURE: &str = "no: ";
-/// In place of the subnet, if the host has no address there.
-const UNNUMBERED: &str = "yes";
+/// A host's link to a VM's LAN.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum LanLink {
+    /// The host is in the subnet with this address and prefix length.
+    Subnet(Ipv4Addr, u8),
+    /// It has a link, but no address there.
+    Unnumbered,
+    /// It has none, for this reason.
+    Missing(String),
+}
+
+impl LanLink {
+    /// That of a host that has found this.
+    pub fn new(found: anyhow::Result<Interface>) -> Self {
+        match found.map(|interface| interface.subnet()) {
+            Ok(Some((address, prefix))) => LanLink::Subnet(address, prefix),
+            Ok(None) => LanLink::Unnumbered,
+            Err(error) => LanLink::Missing(format!("{error:#}")),
+        }
+    }
+
+    /// `None`: the VM is on no LAN, or the agent has not looked yet.
+    fn of(agent: &Host, spec: &Spec) -> Option<Self> {
+        agent.labels.get(&label(&on_lan(spec)?)).map(|value| LanLink::decode(value))
+    }
+
+    /// The value of its label, which other releases read.
+    pub fn encode(&self) -> String {
+        match self {
+            LanLink::Subnet(address, prefix) => format!("{address}/{prefix}"),
+            LanLink::Unnumbered => "yes".into(),
+            LanLink::Missing(why) => format!("no: {why}"),
+        }
+    }
+
+    /// A value of a later release counts as a link, as it does for release 0.6.
+    fn decode(value: &str) -> Self {
+        if let Some(why) = value.strip_prefix("no: ") {
+            return LanLink::Missing(why.into());
+        }
+        let subnet =
+            |(address, prefix): (&str, &str)| Some(LanLink::Subnet(address.parse().ok()?, prefix.parse().ok()?));
+        value.split_once('/').and_then(subnet).unwrap_or(LanLink::Unnumbered)
+    }
+}
 
 fn on_lan(spec: &Spec) -> Option<Address> {
     spec.address().filter(|address| !address.is_routed)
@@ -30,32 +73,28 @@ pub(crate) fn wanted<'a>(vms: impl Iterator<Item = &'a Vm>) -> BTreeMap<String, 
     all.flatten().map(|address| (label(&address), address)).collect()
 }
 
-/// The value of the label of a host that has found this.
-pub(crate) fn value(found: anyhow::Result<Interface>) -> String {
-    found
-        .map_or_else(|error| format!("{FAILURE}{error:#}"), |interface| interface.subnet().unwrap_or(UNNUMBERED.into()))
-}
-
-/// The host's subnet, or why it has none. `None`: the VM is on no LAN, or the agent has not looked yet.
-fn report<'a>(agent: &'a Host, spec: &Spec) -> Option<Result<&'a str, &'a str>> {
-    let value = agent.labels.get(&label(&on_lan(spec)?))?;
-    Some(value.strip_prefix(FAILURE).map_or(Ok(value), Err))
-}
-
 /// Whether a host has a link to the VM's LAN, if that is known.
 pub(crate) fn has_link(agent: &Host, spec: &Spec) -> Option<bool> {
-    report(agent, spec).map(|report| report.is_ok())
+    LanLink::of(agent, spec).map(|link| !matches!(link, LanLink::Missing(_)))
 }
 
 /// Fails unless this host is on the VM's LAN, together with the `other` host of its pair.
 pub(crate) fn check(agent: &Host, other: Option<&Host>, spec: &Spec) -> Result<(), String> {
-    let theirs = other.and_then(|other| Some((&other.name, report(other, spec)?.ok()?)));
-    match report(agent, spec).transpose()?.zip(theirs) {
-        Some((own, (other, theirs))) if own != theirs && ![own, theirs].contains(&UNNUMBERED) => {
-            Err(format!("it is in {own} and {other} in {theirs}, so they have no common segment: {ALTERNATIVES}"))
-        }
-        _ => Ok(()),
+    let own = match LanLink::of(agent, spec) {
+        Some(LanLink::Subnet(address, prefix)) => (address, prefix),
+        Some(LanLink::Missing(why)) => return Err(why),
+        Some(LanLink::Unnumbered) | None => return Ok(()),
+    };
+    if let Some(other) = other
+        && let Some(LanLink::Subnet(address, prefix)) = LanLink::of(other, spec)
+        && (address, prefix) != own
+    {
+        return Err(format!(
+            "it is in {}/{} and {} in {address}/{prefix}, so they have no common segment: {ALTERNATIVES}",
+            own.0, own.1, other.name
+        ));
     }
+    Ok(())
 }
 
 /// Why the hosts that run now could never boot this VM with its address.
@@ -69,4 +108,40 @@ pub(crate) fn obstacle(view: &View, spec: &Spec) -> Option<String> {
         agents.iter().filter_map(|agent| Some(format!("{}: {}", agent.name, check(agent, best, spec).err()?)));
     let reasons = Vec::from_iter(reasons);
     (!reasons.is_empty() && agents.len() - reasons.len() <= spec.backups as usize).then(|| reasons.join("; "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::spec::Guest;
+
+    #[test]
+    fn the_labels_of_release_0_6_are_read_and_written_unchanged() {
+        for (value, link) in [
+            ("192.168.1.0/24", LanLink::Subnet(Ipv4Addr::new(192, 168, 1, 0), 24)),
+            ("yes", LanLink::Unnumbered),
+            ("no: eth1: no link", LanLink::Missing("eth1: no link".into())),
+        ] {
+            assert_eq!(link.encode(), value);
+            assert_eq!(LanLink::decode(value), link);
+        }
+    }
+
+    #[test]
+    fn a_pair_needs_a_link_and_no_two_subnets() {
+        let guest = Some(Guest { options: vec!["--address=dhcp".into()], ..Guest::default() });
+        let spec = Spec { guest, ..Spec::default() };
+        let host = |value: &str| Host {
+            name: "b".into(),
+            labels: [("lan-dhcp".into(), value.into())].into(),
+            ..Host::default()
+        };
+        let pair = |own, other| check(&host(own), Some(&host(other)), &spec);
+        for other in ["10.0.0.0/24", "yes", "no: down"] {
+            assert_eq!((pair("10.0.0.0/24", other), pair("yes", other)), (Ok(()), Ok(())));
+            assert_eq!(pair("no: down", other), Err("down".into()));
+        }
+        let refusal = pair("10.0.0.0/24", "10.0.1.0/24").unwrap_err();
+        assert!(refusal.starts_with("it is in 10.0.0.0/24 and b in 10.0.1.0/24, so "), "{refusal}");
+    }
 }

@@ -3,20 +3,53 @@
 use crate::records::Host;
 
 /// The label that an agent gives its host while its disk is sick. Its value is the [`Sickness`].
-pub(crate) const LABEL: &str = "sick-disk";
+pub(super) const LABEL: &str = "sick-disk";
 
 /// What is wrong with a disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Sickness {
-    #[error("full")]
     Full,
-    #[error("hung")]
     Hung,
-    #[error("failing")]
     Failing,
+}
+
+impl Sickness {
+    fn as_str(self) -> &'static str {
+        match self {
+            Sickness::Full => "full",
+            Sickness::Hung => "hung",
+            Sickness::Failing => "failing",
+        }
+    }
+
+    /// Its label, which other releases read.
+    pub fn label(self) -> (String, String) {
+        (LABEL.into(), self.as_str().into())
+    }
+
+    /// That of a host's disk. One that only a later release knows counts as failing.
+    pub fn of(host: &Host) -> Option<Self> {
+        let value = host.labels.get(LABEL)?;
+        Some([Sickness::Full, Sickness::Hung].into_iter().find(|it| it.as_str() == value).unwrap_or(Sickness::Failing))
+    }
 }
 
 /// Whether a host's disk hangs or fails, which can block a VM that runs there. A full one cannot.
 pub(super) fn is_broken(host: &Host) -> bool {
-    host.labels.get(LABEL).is_some_and(|label| *label != Sickness::Full.to_string())
+    matches!(Sickness::of(host), Some(Sickness::Hung | Sickness::Failing))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_labels_of_release_0_6_are_read_and_written_unchanged() {
+        let host = |value: &str| Host { labels: [("sick-disk".into(), value.into())].into(), ..Host::default() };
+        for (value, sickness) in [("full", Sickness::Full), ("hung", Sickness::Hung), ("failing", Sickness::Failing)] {
+            assert_eq!(sickness.label(), ("sick-disk".into(), value.into()));
+            assert_eq!(Sickness::of(&host(value)), Some(sickness));
+        }
+        assert!(is_broken(&host("later")) && !is_broken(&host("full")) && !is_broken(&Host::default()));
+    }
 }

@@ -237,7 +237,7 @@ impl Times {
         };
         self.cut_off = kept(&self.cut_off, hosts(|agent| agent.uplink == Some(false)), now_ns);
         self.broken_disks = kept(&self.broken_disks, hosts(sick_disk::is_broken), now_ns);
-        self.sound_disks = kept(&self.sound_disks, hosts(|agent| !agent.labels.contains_key(sick_disk::LABEL)), now_ns);
+        self.sound_disks = kept(&self.sound_disks, hosts(|agent| sick_disk::Sickness::of(agent).is_none()), now_ns);
         let guests = |wanted: fn(&Vm, &Placement) -> bool| {
             let placed = view.vms.iter().filter_map(|(name, vm)| Some((name, vm, &vm.placement.as_ref()?.is)));
             placed

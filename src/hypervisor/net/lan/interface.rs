@@ -107,9 +107,9 @@ impl Interface {
         Ok(())
     }
 
-    /// Its subnet, such as `192.168.1.0/24`.
-    pub fn subnet(&self) -> Option<String> {
+    /// Its subnet's address and prefix length.
+    pub fn subnet(&self) -> Option<(Ipv4Addr, u8)> {
         let (own, prefix) = self.own?;
-        Some(format!("{}/{prefix}", own & Ipv4Addr::from(!u32::MAX.checked_shr(prefix.into()).unwrap_or(0))))
+        Some((own & Ipv4Addr::from(!u32::MAX.checked_shr(prefix.into()).unwrap_or(0)), prefix))
     }
 }
