@@ -331,6 +331,15 @@ pub enum Suspicion {
     Violation(Violation),
 }
 
+impl Suspicion {
+    /// The fault that the backup has reported, if any.
+    #[doc(hidden)]
+    pub fn backup_fault(&self) -> Option<message::BackupFault> {
+        let Suspicion::Diverged { text, .. } = self else { return None };
+        Some(message::BackupFault::decode(text))
+    }
+}
+
 /// How the peer broke the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Violation {

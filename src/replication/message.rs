@@ -18,9 +18,12 @@ use lockstep_machine::machine::interface::Control;
 use std::fmt;
 
 mod codec;
+mod fault;
 
 pub(super) use codec::clip;
 pub use codec::{ENTRIES_HEAD, Head, MessageError, TOKEN_BYTES};
+#[doc(hidden)]
+pub use fault::BackupFault;
 
 /// The version of this protocol that a replica sends.
 pub const VERSION: u32 = 9;

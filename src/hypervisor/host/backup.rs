@@ -24,7 +24,7 @@ use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_replication::backup::{Action, Backup};
 use lockstep_replication::common::Replica;
 use lockstep_replication::input::Input;
-use lockstep_replication::message::{Envelope, Message, Refusal};
+use lockstep_replication::message::{BackupFault, Envelope, Message, Refusal};
 use lockstep_replication::output_gate::{Gated, Protection};
 use lockstep_replication::phase::Phase;
 use lockstep_replication::{Pairing, StopReason};
@@ -521,7 +521,7 @@ impl RoleDriver for Driver<'_> {
             Some(error) if self.protocol.phase() == Phase::Following => {
                 self.protocol.set_pairing(Pairing::Equal);
                 let entry = self.protocol.common().executed;
-                self.feed(Input::Diverged { entry, text: error.to_string().into() })
+                self.feed(Input::Diverged { entry, text: BackupFault::Disk.encode(entry, &error.to_string()) })
             }
             _ => Ok(()),
         }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use lockstep_machine::machine::divergence::{Divergence, possible_cause};
 use lockstep_replication::common::Replica;
 use lockstep_replication::input::Input;
+use lockstep_replication::message::BackupFault;
 
 use super::Driver;
 use crate::host::PairError;
@@ -39,7 +40,8 @@ impl Driver<'_> {
     pub(super) fn on_divergence(&mut self, divergence: Box<Divergence>) -> Result<(), PairError> {
         let cause = self.host.guest.as_ref().and_then(|guest| possible_cause(&guest.boot));
         let cause = cause.map(|cause| format!(" (a possible cause: {cause})")).unwrap_or_default();
-        let (entry, text) = (divergence.entry, format!("{divergence}{cause}").into());
+        let entry = divergence.entry;
+        let text = BackupFault::Divergence.encode(entry, &format!("{divergence}{cause}"));
         self.host.divergence = Some(divergence);
         self.feed(Input::Diverged { entry, text })
     }

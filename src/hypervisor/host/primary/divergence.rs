@@ -4,9 +4,9 @@
 
 use std::time::{Duration, Instant};
 
-use lockstep_machine::machine::divergence::Divergence;
 use lockstep_replication::Suspicion;
 use lockstep_replication::common::Replica;
+use lockstep_replication::message::BackupFault;
 use lockstep_replication::phase::Phase;
 
 use super::Driver;
@@ -63,9 +63,7 @@ impl Driver<'_> {
     /// The backup is lost.
     pub(super) fn on_suspicion(&mut self, suspicion: &Suspicion) {
         let Some(safe_mode) = self.host.guest.as_ref().map(|guest| guest.safe_mode.clone()) else { return };
-        // A backup whose disk has failed sends the same message, and only the text tells them apart.
-        let has_diverged =
-            matches!(suspicion, Suspicion::Diverged { text, .. } if text.starts_with(Divergence::PREFIX));
+        let has_diverged = suspicion.backup_fault() == Some(BackupFault::Divergence);
         // A backup of an earlier release ends at the first entry of the safe mode.
         if has_diverged || safe_mode.is_on() {
             self.role.back_off.fails(Instant::now());
