@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | [`output`] | prints results to standard output and messages to standard error |
 //! | [`units`] | sizes and times as people write them |
+//! | `settings` | declares settings, and finds them by the names of their options |
 //! | [`files`] | reads and replaces files that the user names |
 //! | [`status`] | the status of a host and its machine |
 //! | [`console_port`] | the messages of the port that carries console and control |
@@ -41,6 +42,8 @@ pub mod migration;
 pub mod net;
 pub mod process;
 mod released;
+#[doc(hidden)]
+pub mod settings;
 pub mod status;
 #[doc(hidden)]
 pub mod stop;

@@ -53,8 +53,8 @@ pub fn boot(name: &str, launch: &Launch, disk: Option<&DiskPort>, unkept: Unkept
         }
         Guest::Stock { root } => {
             let address = net.as_ref().map(|net| address_argument(net, name_servers)).transpose()?.flatten();
-            let kernel = launch.program.read_kernel(root.as_deref(), &launch.arguments, address.as_deref())?;
-            let image = launch.program.kernel_image(&kernel, launch.memory_mib)?;
+            let kernel = launch.options.program.read_kernel(root.as_deref(), &launch.arguments, address.as_deref())?;
+            let image = launch.options.program.kernel_image(&kernel, launch.memory_mib)?;
             stock::check_host()?;
             ("the stock kernel".into(), image, addresses(net.as_ref(), &[]), None)
         }
@@ -92,7 +92,7 @@ fn linux_program(launch: &Launch, root: &Root, disk: Option<&DiskPort>, unkept: 
         Root::ThisHost(more) => program::Root::ThisHost(more),
         Root::Container(name) => bail!("only an agent knows where the root image of {name} is"),
     };
-    launch.program.boot(root, &launch.arguments, disk.map_or(&[], |disk| disk.parts()), unkept)
+    launch.options.boot(root, &launch.arguments, disk.map_or(&[], |disk| disk.parts()), unkept)
 }
 
 /// Adds what depends on the machine to the command line of a program's kernel.

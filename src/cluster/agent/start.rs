@@ -13,7 +13,7 @@ use crate::files::Directory;
 use crate::launch_settings::{Handover, Start};
 use crate::local_system::supervisor::is_own_program_installed;
 use crate::scheduling::processors::{boot_cpu, needs_any_cpu};
-use crate::spec::{Card, LinkKind, Spec};
+use crate::spec::{Card, Guest, LinkKind, Spec};
 use crate::state::View;
 
 impl Agent {
@@ -94,9 +94,7 @@ impl Agent {
             }
             Origin::Primary { .. } => Start::Backup,
             Origin::Log { .. } => {
-                if spec.guest.as_ref().is_some_and(|guest| guest.program().is_ok_and(|it| it.verifies_outputs)) {
-                    add(&["--verify-outputs"]);
-                }
+                spec.guest.iter().flat_map(Guest::pair_options).for_each(|word| add(&[word]));
                 Start::Restore
             }
         };

@@ -68,12 +68,15 @@ pub(super) fn find(mut all: Vec<Status>, vm: &str, service: &str) -> anyhow::Res
 pub(super) fn marked(mut spec: Spec, change: impl Fn(&mut Vec<String>)) -> Spec {
     let mut changed = None;
     for guest in spec.guests_mut() {
-        let Some(mut program) = guest.program().ok().filter(|it| !it.containers.is_empty()) else { continue };
+        let Some(mut options) = guest.parsed_options().ok().filter(|it| !it.program.containers.is_empty()) else {
+            continue;
+        };
+        let program = &mut options.program;
         change(&mut program.started);
         program.started.sort();
         program.started.dedup();
         program.started.clone_from(changed.get_or_insert_with(|| program.started.clone()));
-        guest.set_program(&program);
+        guest.options = options.words();
     }
     spec
 }

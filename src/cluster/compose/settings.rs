@@ -34,6 +34,7 @@ use crate::spec::address::{OpenPorts, is_only_at};
 use crate::spec::boot::{DEFAULT_MIB, LEAST_MIB, Root, Unkept};
 use crate::spec::health_check::{HealthCheck, Nanoseconds};
 use crate::spec::mounts::{Directory, FileAccess, NamedVolume, Share, WrittenMount};
+use crate::spec::options::Options;
 use crate::spec::program::{Program, Variable};
 use crate::spec::protection::LogChoice;
 use crate::spec::{RestartPolicy, Spec};
@@ -194,8 +195,6 @@ fn program_of(project: &Project, service: &Service) -> Program {
     let variable = |(name, value): (&String, &String)| Variable { name: name.clone(), value: Some(value.clone()) };
     let owner = network_owner(project, service);
     let extra_hosts = service.extra_hosts.union(&owner.extra_hosts);
-    let written =
-        Vec::from_iter(service.ports.iter().map(|port| published(port, port.published.unwrap_or(port.target))));
     Program {
         env: service.environment.iter().map(variable).collect(),
         workdir: service.working_dir.clone(),
@@ -213,16 +212,25 @@ fn program_of(project: &Project, service: &Service) -> Program {
         has_no_input: !service.keeps_input,
         extra_hosts: extra_hosts.map(|(name, address)| format!("{name}={address}")).collect(),
         search_domains: if service.dns_search.is_empty() { owner } else { service }.dns_search.clone(),
-        name_servers: service.dns.clone(),
-        is_internal: project.is_internal(service),
-        address: service.address.clone(),
-        open_ports: service.address.as_ref().map(|address| OpenPorts::of(address, &written)).unwrap_or_default(),
         opens_all_ports: owner.opens_all_ports,
         host_aliases: service.host_aliases.union(&owner.host_aliases).cloned().collect(),
         docker_sockets: service.docker_sockets.clone(),
-        verifies_outputs: service.protection.verify_outputs == Some(true),
         ..Program::default()
     }
+}
+
+/// A service's `program`, with the settings of its VM and pair.
+fn options_of(project: &Project, service: &Service, program: Program) -> Options {
+    let written =
+        Vec::from_iter(service.ports.iter().map(|port| published(port, port.published.unwrap_or(port.target))));
+    let mut options = Options { program, ..Options::default() };
+    let Options { vm, pair, .. } = &mut options;
+    vm.name_servers.clone_from(&service.dns);
+    vm.is_internal = project.is_internal(service);
+    vm.address.clone_from(&service.address);
+    vm.open_ports = service.address.as_ref().map(|address| OpenPorts::of(address, &written)).unwrap_or_default();
+    pair.verifies_outputs = service.protection.verify_outputs == Some(true);
+    options
 }
 
 /// The memory of a service without a limit. `shm_size` is only an upper bound, so it may exceed the largest VM.
@@ -296,23 +304,26 @@ impl<'a> Settings<'a> {
         let (_, files) = lockstep_machine::image::open(&root)?;
         let (config, image_volumes) = (Config::of(&files)?, image_volumes::needed(project, service, &files)?);
         let (entrypoint, arguments) = command(service, &config);
-        let mut program = Program { entrypoint, ..program_of(project, service) };
-        program.verifies_outputs &= !is_alone;
+        let mut options = options_of(project, service, Program { entrypoint, ..program_of(project, service) });
+        if is_alone {
+            options.pair = Default::default();
+        }
         let shares = is_in_pod(project, service).then(|| pod::shares(project, service, &image_volumes)).transpose()?;
         if shares.is_none() {
-            add_volumes(project, service, &image_volumes, &mut program)?;
+            add_volumes(project, service, &image_volumes, &mut options.program)?;
         }
-        add_mounts(project, service, &mut program)?;
+        add_mounts(project, service, &mut options.program)?;
         // A container is checked with its pod, because it may get mounts of the others.
         if shares.is_none() {
             // The disk's sizes only go into the kernel's command line.
             let disk = vec![0; image_volumes.len() + service.volumes.len()];
-            program.boot(Root::Image(&root), &arguments, &disk, Unkept::Accept)?;
+            options.boot(Root::Image(&root), &arguments, &disk, Unkept::Accept)?;
         }
+        let program = &mut options.program;
         program.host_files_in_root = !program.mounts()?.host.is_empty();
         let has_health_check = !program.health.kernel_settings(&config, true)?.is_empty();
         let launch = Launch {
-            program,
+            options,
             arguments,
             processor: cpu.map_or(Processor::Offered, Processor::Given),
             memory_mib: memory_mib(service),
@@ -347,8 +358,8 @@ impl<'a> Settings<'a> {
     /// Makes it the VM of one command: `label` replaces the `PROJECT/SERVICE` in its record, which gets this `id`.
     pub fn make_one_off(&mut self, label: String, id: u32) {
         // Alone in its VM it needs no limit, for which an agent may be too old.
-        self.launch.program.containers.iter_mut().for_each(|container| container.memory_limit_mib = None);
-        (self.launch.program.service, self.one_off_id) = (Some(label), Some(id));
+        self.launch.options.program.containers.iter_mut().for_each(|container| container.memory_limit_mib = None);
+        (self.launch.options.program.service, self.one_off_id) = (Some(label), Some(id));
     }
 
     /// What the Docker API shows of it.
@@ -383,7 +394,7 @@ impl<'a> Settings<'a> {
         let mut settings = Settings { image_volumes: Vec::new(), ..self.clone() };
         match &mut settings.shares {
             Some(shares) => drop(shares.drain(..self.image_volumes.len())),
-            None => drop(settings.launch.program.volumes.drain(..self.image_volumes.len())),
+            None => drop(settings.launch.options.program.volumes.drain(..self.image_volumes.len())),
         }
         settings
     }
@@ -426,7 +437,7 @@ impl<'a> Settings<'a> {
         let mut request = Request::new(&self.vm, mode, self);
         let image = NamedRoot::Container(self.service.image.parse()?);
         request.root = Some(self.assembled.clone().map_or(image, NamedRoot::Assembled));
-        request.mounts = self.launch.program.mounts()?;
+        request.mounts = self.launch.options.program.mounts()?;
         Ok(request)
     }
 
@@ -455,12 +466,12 @@ impl Change for Settings<'_> {
         }
         let own = &self.service.protection;
         let mut launch = Launch {
-            disk: Disk::replicated(&self.launch.program.mounts()?.named),
+            disk: Disk::replicated(&self.launch.options.program.mounts()?.named),
             protection: Some(self.protection(Protection::of(spec)?)?),
             ..self.launch.clone()
         };
         if self.assembled.is_some() {
-            launch.program.started = spec.guest.clone().unwrap_or_default().program()?.started;
+            launch.options.program.started = spec.guest.clone().unwrap_or_default().program()?.started;
         }
         launch.check(BootedBy::Agents)?;
         // The service replaces both whole.

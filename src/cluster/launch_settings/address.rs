@@ -62,12 +62,14 @@ impl Launch {
             true => Lan::routed(address.ip, device(address)?),
             false => Lan::open(address.ip, Interface::find(address.ip, address.parent.as_deref())?),
         };
-        self.program.address.as_ref().map(open).transpose()
+        self.options.vm.address.as_ref().map(open).transpose()
     }
 
     /// Fails if a guest that goes on from a snapshot could take its address from the original.
     pub fn check_address_of_copy(&self) -> anyhow::Result<()> {
-        let Some(address) = self.program.address.as_ref().filter(|address| !address.is_routed) else { return Ok(()) };
+        let Some(address) = self.options.vm.address.as_ref().filter(|address| !address.is_routed) else {
+            return Ok(());
+        };
         let ip =
             address.ip.context("the lease in a snapshot may be in use: write `--net user` in place of --address")?;
         Interface::find(address.ip, address.parent.as_deref())?.check_free(ip)
@@ -75,16 +77,16 @@ impl Launch {
 
     /// Before the boot of `vm`: gives its card that address, and returns the kernel's other settings for it.
     pub fn claim_address(&self, vm: &str, card: &mut NetSpec) -> anyhow::Result<String> {
-        let Some(mut address) = self.program.address.clone() else { return Ok(String::new()) };
+        let Some(mut address) = self.options.vm.address.clone() else { return Ok(String::new()) };
         let mtu = complete(&mut address)?.min(card.card(vm).mtu);
         let ip = address.ip.zip(address.prefix).map_or("dhcp".into(), |(ip, prefix)| format!("{ip}/{prefix}"));
         let inner = card.ip.replace(ip).unwrap_or_default();
         card.gateway = address.gateway.map(|gateway| gateway.to_string());
         card.mac = address.mac.or(card.mac).or_else(|| Some(default_mac(vm, &address)));
-        let name = self.program.hostname.as_deref().and_then(|name| name.split('.').next()).unwrap_or(vm);
+        let name = self.options.program.hostname.as_deref().and_then(|name| name.split('.').next()).unwrap_or(vm);
         let name =
             String::from_iter(name.chars().take(MAX_NAME).map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }));
-        let ports = String::from_iter(self.program.open_ports.iter().map(|ports| format!(" open={ports}")));
+        let ports = String::from_iter(self.options.vm.open_ports.iter().map(|ports| format!(" open={ports}")));
         Ok(format!(" inner={} lan_mtu={mtu} lan_name={name}{ports}", inner.split('/').next().unwrap_or_default()))
     }
 }

@@ -11,7 +11,8 @@ use lockstep_replication::{Method, ReleaseOn};
 use super::{BootedBy, Disk, Guest, Launch, MachineLog, Network, Processor, Protection, Root};
 use crate::spec::boot::check_memory;
 use crate::spec::mounts::Mount;
-use crate::spec::program::{Program, Variable};
+use crate::spec::options::Options;
+use crate::spec::program::Variable;
 use crate::spec::protection::LogChoice;
 use crate::spec::{RestartPolicy, Spec};
 
@@ -22,7 +23,7 @@ pub struct Amendment {
     /// These are removed first.
     pub unset: Vec<Unset>,
     pub guest: Option<Guest>,
-    pub program: Program,
+    pub options: Options,
     pub arguments: Vec<String>,
     pub cpu: Option<Cpu>,
     pub memory_mib: Option<u64>,
@@ -74,8 +75,8 @@ impl KeepChange {
 #[allow(missing_docs, reason = "the variants are named after their options")]
 pub enum Unset {
     Program,
-    /// The setting of a Linux program whose option has this name.
-    OfProgram(&'static str),
+    /// The setting of a program, a VM or a pair whose option has this name.
+    Named(&'static str),
     Health,
     Variable(String),
     /// What `-v` has put at this directory.
@@ -117,8 +118,8 @@ impl std::str::FromStr for Unset {
         if let Some(place) = text.strip_prefix("volume=") {
             return Ok(Unset::Place(place.trim_end_matches('/').into()));
         }
-        let of_program = Program::setting_names().into_iter().map(|name| (name, Unset::OfProgram(name)));
-        let all: Vec<(&str, Unset)> = UNSET.into_iter().chain(of_program).collect();
+        let named = Options::independent_names().into_iter().map(|name| (name, Unset::Named(name)));
+        let all: Vec<(&str, Unset)> = UNSET.into_iter().chain(named).collect();
         let names = || all.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
         let found = all.iter().find(|(name, _)| *name == text).map(|(_, setting)| setting.clone());
         found.ok_or_else(|| format!("use env=NAME, volume=DIR, or one of {}", names()))
@@ -127,10 +128,10 @@ impl std::str::FromStr for Unset {
 
 impl Unset {
     fn apply(&self, launch: &mut Launch, spec: &mut Spec) {
-        let program = &mut launch.program;
+        let program = &mut launch.options.program;
         match self {
             Unset::Program => launch.arguments.clear(),
-            Unset::OfProgram(name) => program.unset(name),
+            Unset::Named(name) => launch.options.unset(name),
             Unset::Health => program.health = Default::default(),
             Unset::Variable(name) => {
                 if program.env.extract_if(.., |variable| variable.name == *name).count() == 0 {
@@ -145,7 +146,7 @@ impl Unset {
             Unset::Cpu => launch.processor = Processor::Offered,
             Unset::Disk => launch.disk = None,
             Unset::Net => launch.card = None,
-            Unset::Publish => (launch.ports, spec.publish, program.open_ports) = Default::default(),
+            Unset::Publish => (launch.ports, spec.publish, launch.options.vm.open_ports) = Default::default(),
             Unset::LogQuorum => launch.protection.get_or_insert_default().log = None,
             Unset::KeepLast => spec.keep = None,
             Unset::Primary => spec.primary = None,
@@ -178,7 +179,7 @@ fn on_each_host(what: &str, path: &Path) -> anyhow::Result<()> {
 impl Amendment {
     /// The same in a form that depends neither on this process's working directory nor on its environment.
     pub fn for_any_host(mut self) -> anyhow::Result<Self> {
-        let program = &mut self.program;
+        let program = &mut self.options.program;
         program.env = program.env.drain(..).filter_map(with_value).collect();
         for volume in &mut program.volumes {
             if matches!(volume.mount(), Mount::Host(files) if files.source.is_relative()) {
@@ -217,7 +218,7 @@ impl Amendment {
     /// Changes the record of the VM `vm`, and returns its new launch.
     pub fn apply(&self, vm: &str, spec: &mut Spec) -> anyhow::Result<Launch> {
         let mut launch = Launch::of(spec)?;
-        if !launch.program.mounts()?.named.is_empty() {
+        if !launch.options.program.mounts()?.named.is_empty() {
             // It follows from the volumes.
             launch.disk = None;
         }
@@ -242,7 +243,7 @@ impl Amendment {
             (old, new) => std::mem::discriminant(old) == std::mem::discriminant(new),
         };
         if !is_same_kind {
-            (launch.program, launch.arguments, spec.guest) = Default::default();
+            (launch.options, launch.arguments, spec.guest) = Default::default();
             if guest.is_linux() && check_memory(launch.memory_mib).is_err() {
                 launch.memory_mib = guest.default_mib();
             }
@@ -253,10 +254,11 @@ impl Amendment {
     }
 
     fn change_program(&self, launch: &mut Launch) -> anyhow::Result<()> {
-        let (program, given) = (&mut launch.program, &self.program);
+        let (program, given) = (&mut launch.options.program, &self.options.program);
         let was_container = program.is_container;
-        program.opens_all_ports &= given.address.is_none() || program.service.is_some();
-        program.change(given.clone())?;
+        program.opens_all_ports &= self.options.vm.address.is_none() || program.service.is_some();
+        launch.options.change(self.options.clone());
+        let program = &mut launch.options.program;
         // The hosts get both files anew, and one that is not named may have changed.
         ensure!(
             program.kernel.is_none() || program.initrd.is_none() || given.kernel.is_some() == given.initrd.is_some(),
@@ -279,7 +281,7 @@ impl Amendment {
         launch.disk = self.disk.clone().or(launch.disk.take());
         // Other guests have no volumes, which the check says.
         let has_volumes = matches!(launch.guest, Guest::Linux { .. });
-        if let Some(disk) = Disk::replicated(&launch.program.mounts()?.named).filter(|_| has_volumes) {
+        if let Some(disk) = Disk::replicated(&launch.options.program.mounts()?.named).filter(|_| has_volumes) {
             ensure!(
                 launch.disk.replace(disk).is_none(),
                 "--disk and --volume NAME:DIR exclude each other: remove one with --unset disk or --unset volume"

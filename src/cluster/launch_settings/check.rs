@@ -8,6 +8,7 @@ use super::{Disk, Guest, Launch, Link, Processor};
 use crate::spec::boot::check_memory;
 use crate::spec::kernel::needs_replay;
 use crate::spec::mounts::Mount;
+use crate::spec::options::Options;
 use crate::spec::protection;
 
 /// Who is to boot a launch.
@@ -22,9 +23,9 @@ pub enum BootedBy {
 impl Launch {
     /// Refuses settings that contradict each other, or would have no effect.
     pub fn check(&self, by: BootedBy) -> anyhow::Result<()> {
-        self.program.check_kind()?;
+        self.options.check_kind()?;
         if by == BootedBy::Agents {
-            self.program.check_pod()?;
+            self.options.program.check_pod()?;
         }
         // A snapshot decides everything but where its devices are.
         if by == BootedBy::ThisProcess && matches!(self.guest, Guest::Booted { .. }) {
@@ -50,13 +51,15 @@ impl Launch {
             }
             Guest::Application(_) | Guest::Elf(_) | Guest::Booted { .. } => {}
         }
-        let mut program = self.program.clone();
-        // Any guest that boots can have it.
-        program.verifies_outputs &= matches!(self.guest, Guest::Booted { .. });
-        if by == BootedBy::ThisProcess && self.disk.is_some() {
-            program.volumes.retain(|volume| !matches!(volume.mount(), Mount::Disk(_)));
+        let mut options = self.options.clone();
+        // Any guest that boots can have the settings of a pair.
+        if !matches!(self.guest, Guest::Booted { .. }) {
+            options.pair = Default::default();
         }
-        match (program.first_option(), by) {
+        if by == BootedBy::ThisProcess && self.disk.is_some() {
+            options.program.volumes.retain(|volume| !matches!(volume.mount(), Mount::Disk(_)));
+        }
+        match (options.first_option(), by) {
             (Some(option), BootedBy::ThisProcess) => {
                 bail!("--{option} is for Linux programs: name an image, or a program after `--`")
             }
@@ -79,7 +82,7 @@ impl Launch {
     }
 
     fn check_disk(&self, by: BootedBy) -> anyhow::Result<()> {
-        let mounts = self.program.mounts()?;
+        let mounts = self.options.program.mounts()?;
         let Some(disk) = self.disk.as_ref().map(Disk::spec) else {
             // The boot says the same, and more exactly.
             ensure!(
@@ -110,7 +113,7 @@ impl Launch {
             let twice = self.ports[..index].iter().any(|other| other.collides_with(ports));
             ensure!(!twice, "--publish {ports}: this port is given twice");
         }
-        if let Some(address) = &self.program.address {
+        if let Some(address) = &self.options.vm.address {
             let card = self.card.as_ref().context("--address needs a network card")?;
             ensure!(matches!(card.link, Link::User | Link::Member(_)), "--address takes the place of --net: omit that");
             ensure!(card.net()?.offloads, "--address needs a card with offloads: omit offload=off");
@@ -134,9 +137,13 @@ impl Launch {
     }
 
     fn check_protection(&self) -> anyhow::Result<()> {
-        if self.program.verifies_outputs {
-            let pair =
-                self.protection.context("--verify-outputs is for a pair (lockstep primary, lockstep protect)")?;
+        let Some(pair) = &self.protection else {
+            return match (Options { pair: self.options.pair.clone(), ..Options::default() }).first_option() {
+                Some(option) => bail!("--{option} is for a pair (lockstep primary, lockstep protect)"),
+                None => Ok(()),
+            };
+        };
+        if self.options.pair.verifies_outputs {
             ensure!(
                 pair.method == Method::Replay,
                 "--verify-outputs needs --protect replay: checkpoints cannot diverge"
@@ -145,7 +152,6 @@ impl Launch {
             ensure!(waits, "--verify-outputs excludes --release-on quorum, which ignores the backup");
             ensure!(self.processor != Processor::Previous, "--verify-outputs excludes --previous-machine");
         }
-        let Some(pair) = &self.protection else { return Ok(()) };
         pair.check_times()?;
         self.refuse_for_stock("--protect replay", pair.method == Method::Replay)?;
         self.refuse_for_stock("a log (--log-quorum)", pair.log.is_some())?;

@@ -59,23 +59,24 @@ pub(super) mod texts {
 }
 
 /// The values of each setting, by the table of its settings. So a new one needs nothing here.
-pub(super) mod program {
+pub(super) mod options {
     use std::collections::BTreeMap;
 
+    use lockstep_hypervisor::settings::Table;
     use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serializer};
 
-    use crate::spec::program::Program;
+    use crate::spec::options::Options;
 
-    pub fn serialize<S: Serializer>(program: &Program, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_map(program.clone().settings().iter().map(|setting| (setting.name, setting.field.values())))
+    pub fn serialize<S: Serializer>(options: &Options, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_map(options.clone().settings().iter().map(|setting| (setting.name, setting.field.values())))
     }
 
-    pub fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<Program, D::Error> {
-        let mut program = Program::default();
+    pub fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<Options, D::Error> {
+        let mut options = Options::default();
         for (name, values) in BTreeMap::<String, Vec<Option<String>>>::deserialize(from)? {
-            values.iter().try_for_each(|value| program.add(&name, value.as_deref())).map_err(Error::custom)?;
+            values.iter().try_for_each(|value| options.add(&name, value.as_deref())).map_err(Error::custom)?;
         }
-        Ok(program)
+        Ok(options)
     }
 }

@@ -45,8 +45,8 @@ impl Handover<'_> {
             Start::Restore => Launch { protection: Some(Protection::of(self.spec)?), ..Launch::of_devices(self.spec)? },
             Start::Backup => Launch::of_devices(self.spec)?,
         };
-        launch.program.address = self.address();
-        if let (Some(card), Some(device), None) = (&mut launch.card, self.tap, &launch.program.address) {
+        launch.options.vm.address = self.address();
+        if let (Some(card), Some(device), None) = (&mut launch.card, self.tap, &launch.options.vm.address) {
             card.link = Link::Tap(device.into());
         }
         Ok(launch)
@@ -137,5 +137,17 @@ mod tests {
         assert!(format!("{:#}", boot.launch().unwrap_err()).contains("later"));
         let words = boot.words().unwrap().join(" ");
         assert!(words.starts_with("--net tap=t,later=1 ") && words.ends_with(" --later=1 --"), "{words}");
+    }
+
+    #[test]
+    fn a_replica_gets_the_settings_of_its_vm_and_pair_as_in_release_0_6() {
+        let record = br#"{"guest":{"root":"/r","options":["--internal","--address=10.0.0.5","--verify-outputs"]}}"#;
+        let spec = Spec::from_bytes(record).unwrap();
+        let boot = Handover { vm: "vm", spec: &spec, tap: None, start: Start::Boot { shared: None } };
+        let words = boot.words().unwrap().join(" ");
+        assert!(words.starts_with("--address 10.0.0.5 ") && words.ends_with(" --internal --verify-outputs --"));
+        let sent: serde_json::Value = serde_json::from_slice(&boot.launch().unwrap().to_bytes().unwrap()).unwrap();
+        let values = ["internal", "address", "verify-outputs"].map(|name| sent["program"][name].to_string());
+        assert_eq!(values, ["[null]", r#"["10.0.0.5"]"#, "[null]"]);
     }
 }

@@ -46,16 +46,16 @@ pub use self::network::{Network, NetworkChoice};
 pub use self::protection::{MachineLog, Protection};
 use crate::spec::Spec;
 use crate::spec::boot::{DEFAULT_MIB, MAX_HOST_NAME, is_in_host_name};
-use crate::spec::program::Program;
+use crate::spec::options::Options;
 
 /// How a VM boots.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Launch {
     /// The kind of guest, and where its files are.
     pub guest: Guest,
-    /// The settings of a Linux program or a stock kernel.
-    #[serde(with = "encoding::program")]
-    pub program: Program,
+    /// The settings of its program, of the VM and of its pair.
+    #[serde(rename = "program", with = "encoding::options")]
+    pub options: Options,
     /// A Linux program and its arguments, or those of its entry point. For other guests, the kernel's command line.
     pub arguments: Vec<String>,
     /// Its instruction sets.
@@ -87,7 +87,7 @@ pub enum Guest {
         /// An ELF image in place of lockstep's own kernel.
         kernel: Option<PathBuf>,
     },
-    /// The stock kernel [`Program::kernel`].
+    /// The stock kernel that its program names.
     Stock {
         /// The root image that has the kernel and its initrd. `None`: this host has them.
         root: Option<PathBuf>,
@@ -149,17 +149,17 @@ impl Guest {
 impl Launch {
     /// That of a guest without settings, devices and protection.
     pub fn new(guest: Guest) -> Self {
-        let (program, arguments, disk, card, ports, protection) = Default::default();
+        let (options, arguments, disk, card, ports, protection) = Default::default();
         let (processor, memory_mib) = (Processor::Offered, guest.default_mib());
-        Launch { guest, program, arguments, processor, memory_mib, disk, card, ports, protection }
+        Launch { guest, options, arguments, processor, memory_mib, disk, card, ports, protection }
     }
 
     /// Gives a container the name of its VM, unless it has one. A record never has that name.
     pub fn name_after(&mut self, vm: &str) {
-        if self.program.is_container && self.program.hostname.is_none() {
+        if self.options.program.is_container && self.options.program.hostname.is_none() {
             let letters =
                 vm.chars().take(MAX_HOST_NAME).map(|letter| if is_in_host_name(letter) { letter } else { '-' });
-            self.program.hostname = Some(letters.collect());
+            self.options.program.hostname = Some(letters.collect());
         }
     }
 

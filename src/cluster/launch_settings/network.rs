@@ -42,7 +42,7 @@ impl Launch {
             self.join_with_routed(card)?;
         }
         let card = card.filter(|_| choice == NetworkChoice::Unnamed);
-        let needs_card = is_for_container || !ports.is_empty() || self.program.address.is_some();
+        let needs_card = is_for_container || !ports.is_empty() || self.options.vm.address.is_some();
         let card = card.or(self.card.take());
         self.card = match choice {
             NetworkChoice::Unnamed => card.or_else(|| needs_card.then(Card::user)),
@@ -55,15 +55,15 @@ impl Launch {
         };
         if !ports.is_empty() {
             self.ports = ports;
-            self.program.open_ports.clear();
+            self.options.vm.open_ports.clear();
         }
-        match &self.program.address {
-            Some(address) if self.program.open_ports.is_empty() && self.program.containers.is_empty() => {
-                self.program.open_ports = OpenPorts::of(address, &self.ports);
+        match &self.options.vm.address {
+            Some(address) if self.options.vm.open_ports.is_empty() && self.options.program.containers.is_empty() => {
+                self.options.vm.open_ports = OpenPorts::of(address, &self.ports);
                 self.ports.retain(|ports| !is_only_at(address, ports));
             }
             Some(_) => {}
-            None => (self.program.open_ports, self.program.opens_all_ports) = Default::default(),
+            None => (self.options.vm.open_ports, self.options.program.opens_all_ports) = Default::default(),
         }
         Ok(())
     }
@@ -72,8 +72,8 @@ impl Launch {
     fn join_with_routed(&mut self, card: &Card) -> anyhow::Result<()> {
         let Link::Routed(ip) = card.link else { bail!("--network goes with no --net but routed=IP: use --address") };
         ensure!(*card == Card::for_agents(&format!("routed={ip}"))?, "with --network, --net takes only routed=IP");
-        self.program.address = Some(Address { ip: Some(ip), is_routed: true, ..Address::default() });
-        self.program.opens_all_ports = true;
+        self.options.vm.address = Some(Address { ip: Some(ip), is_routed: true, ..Address::default() });
+        self.options.program.opens_all_ports = true;
         Ok(())
     }
 }

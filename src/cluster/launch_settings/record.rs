@@ -23,12 +23,12 @@ impl Launch {
             ..Launch::new(Guest::Booted { root: None })
         };
         let Some(guest) = &spec.guest else { return Ok(launch) };
-        (launch.program, launch.arguments) = (guest.program()?, guest.arguments.clone());
+        (launch.options, launch.arguments) = (guest.parsed_options()?, guest.arguments.clone());
         if let Some(cpu) = &guest.cpu {
             launch.processor = Processor::Given(cpu.parse().map_err(|why| anyhow!("--cpu {cpu}: {why}"))?);
         }
         launch.guest = match &guest.root {
-            Some(root) if launch.program.kernel.is_some() => Guest::Stock { root: Some(root.into()) },
+            Some(root) if launch.options.program.kernel.is_some() => Guest::Stock { root: Some(root.into()) },
             Some(root) if root.starts_with('/') => Guest::Linux { root: Root::File(root.into()), kernel: None },
             Some(name) => Guest::Linux { root: Root::Container(name.clone()), kernel: None },
             None if guest.name.contains('/') => Guest::Elf(guest.name.clone().into()),
@@ -43,7 +43,7 @@ impl Launch {
         let root = spec.guest.as_ref().and_then(|guest| guest.root.as_ref()).map(Into::into);
         let card = spec.net.as_ref().map(|card| Card::with_settings(link_of(card), "")).transpose()?;
         let mut launch = Launch { disk: disk_of(spec)?, card, ..Launch::new(Guest::Booted { root }) };
-        launch.program.address = spec.address();
+        launch.options.vm.address = spec.address();
         Ok(launch)
     }
 
@@ -81,7 +81,7 @@ impl Launch {
             Processor::Given(cpu) => Some(cpu.to_string()),
             Processor::Previous => bail!("agents choose the previous machine themselves"),
         };
-        guest.set_program(&self.program);
+        guest.options = self.options.words();
         Ok(Some(spec::Guest { arguments: self.arguments.clone(), ..guest }))
     }
 }
@@ -140,6 +140,7 @@ mod tests {
             r#"null"#,
             r#"{"name":"kv","arguments":["port=7"],"cpu":"x86-64-v2+aes"}"#,
             r#"{"name":"/guest.elf"}"#,
+            r#"{"root":"/r","options":["--internal","--address=dhcp","--all-ports","--verify-outputs"]}"#,
             r#"{"root":"/k","options":["--kernel=/k","--cpus=2"]}"#,
             r#"{"root":"redis:7","image":{"bytes":4096,"digest":"7","origin":"redis@sha256:0"},
                 "options":["--env","A=b=c","--volume","db:/var//db/:rw,size=99999999","--container"]}"#,

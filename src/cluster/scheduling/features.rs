@@ -1,15 +1,19 @@
 //! The [features](lockstep_transport::features) that agents have and specifications need.
 //!
-//! Each setting of a program is a feature with the name of its option, so its row declares both. An agent announces its
-//! features in a label. Those that are older than that label follow from [its release](released).
+//! Each setting is a feature with the name of its option, so its row declares both. An agent announces its features in
+//! a label. Those that are older than that label follow from [its release](released).
 
 mod released;
 
+use std::collections::BTreeSet;
+
+use lockstep_hypervisor::settings::Table;
 use lockstep_replication::Method;
 pub(crate) use lockstep_transport::features::Feature;
 use lockstep_transport::features::{Features, Lack};
 
 use crate::records::Host;
+use crate::spec::options::Options;
 use crate::spec::program::Container;
 use crate::spec::{Card, Guest, Spec};
 use crate::state::View;
@@ -21,23 +25,28 @@ pub(crate) fn is_announced(feature: Feature) -> bool {
     !released::ALL.has(feature)
 }
 
+/// The names of all settings.
+fn setting_names() -> BTreeSet<&'static str> {
+    Container::default().settings().iter().chain(&Options::default().settings()).map(|setting| setting.name).collect()
+}
+
 /// The label of this release's agents.
 pub(crate) fn label() -> (String, String) {
-    let mut all = Vec::from_iter(Container::default().settings().iter().map(|it| Feature::of_setting(it.name)));
+    let mut all = Vec::from_iter(setting_names().into_iter().map(Feature::of_setting));
     all.extend(Feature::OF_AGENTS);
     (LABEL.into(), Features::from_iter(all.into_iter().filter(|feature| is_announced(*feature))).to_string())
 }
 
 /// What an agent needs to boot this VM.
 pub(crate) fn needed_by(spec: &Spec) -> anyhow::Result<Vec<Feature>> {
-    let program = spec.guest.as_ref().map(Guest::program).transpose()?.unwrap_or_default();
+    let options = spec.guest.as_ref().map(Guest::parsed_options).transpose()?.unwrap_or_default();
     let others = [
         (Feature::NETWORKS, spec.net.as_ref().and_then(Card::membership).is_some()),
         (Feature::ON_DEMAND, spec.method == Method::ON_DEMAND),
-        (Feature::FILES_IN_VOLUMES, program.has_files_in_volumes(spec.disk_images())?),
+        (Feature::FILES_IN_VOLUMES, options.program.has_files_in_volumes(spec.disk_images())?),
     ];
     let others = others.into_iter().filter_map(|(feature, is_needed)| is_needed.then_some(feature));
-    Ok(program.used_settings().into_iter().map(Feature::of_setting).chain(others).collect())
+    Ok(options.used().into_iter().map(Feature::of_setting).chain(others).collect())
 }
 
 /// Fails unless this agent has all `needed` features.
@@ -65,6 +74,8 @@ mod tests {
             ("--tmpfs=/run", "0.1.0", "--tmpfs"),
             ("--pod=a:image=x", "0.4.0", "services that share a VM"),
             ("--read-only", "0.4.0", "--read-only"),
+            ("--address=dhcp", "0.5.0", "--address"),
+            ("--verify-outputs", "0.5.0", "--verify-outputs"),
             ("--pod=a:mem-limit=300", "0.5.0", "`mem_limit` in a shared VM"),
         ] {
             let guest = Some(Guest { options: vec![option.into()], ..Guest::default() });
@@ -78,7 +89,7 @@ mod tests {
     #[test]
     fn a_new_setting_needs_no_declaration_but_its_row() {
         assert!(check(&agent("0.5.0"), &[Feature::of_setting("timezone")]).is_err());
-        let names = Vec::from_iter(Container::default().settings().iter().map(|setting| setting.name));
+        let names = setting_names();
         let of_0_5 = names.into_iter().filter(|name| check(&agent("0.5.0"), &[Feature::of_setting(name)]).is_ok());
         assert_eq!(of_0_5.count(), 42, "the settings of release 0.5");
     }

@@ -16,8 +16,10 @@ use lockstep_machine::machine::snapshot::RootImageId;
 use nix::sys::signal::Signal;
 
 use super::mounts::{FileAccess, HostFiles, Mounts};
+use super::options::Options;
 use super::program::{Program, Variable};
 use super::root_files::{stashed, warn_of_data_in_memory, warn_of_data_off_the_disk, with_host_files};
+use super::vm::VmSettings;
 
 /// The environment variables that a program of this host gets. Others may contain secrets, and every log would contain
 /// them.
@@ -85,13 +87,25 @@ pub enum Unkept {
     Accept,
 }
 
-impl Program {
-    /// Prepares its boot. `words`: the program and its arguments, or those of the image's entry point. `disk`: the
-    /// number of sectors of each disk image.
+impl Options {
+    /// Prepares the boot of a Linux program or a pod. The arguments are those of [`Program::boot`].
     pub fn boot(&self, root: Root, words: &[String], disk: &[u64], unkept: Unkept) -> anyhow::Result<LinuxBoot> {
-        if !self.containers.is_empty() {
-            return self.boot_pod(root, disk);
+        match self.program.containers.is_empty() {
+            true => self.program.boot_alone(&self.vm, root, words, disk, unkept),
+            false => self.program.boot_pod(&self.vm, root, disk),
         }
+    }
+}
+
+impl Program {
+    fn boot_alone(
+        &self,
+        vm: &VmSettings,
+        root: Root,
+        words: &[String],
+        disk: &[u64],
+        unkept: Unkept,
+    ) -> anyhow::Result<LinuxBoot> {
         let is_image = matches!(root, Root::Image(_));
         let (mut root, mut files, mut start) = match root {
             Root::Image(path) => self.start_in_image(path, words)?,
@@ -123,7 +137,7 @@ impl Program {
         }
         let settings = self.settings_below(&files, &mounts, &start.directory, &covered)?;
         let settings: String = settings.iter().map(|(name, value)| format!("{name}={} ", encode(value))).collect();
-        Ok(LinuxBoot { root, command_line: settings + &self.command_line(&start, &mounts, disk) })
+        Ok(LinuxBoot { root, command_line: settings + &self.command_line(vm, &start, &mounts, disk) })
     }
 
     /// The kernel's settings for one of several containers. Its `files` have the host's already. `volumes`: the
@@ -229,14 +243,14 @@ impl Program {
     }
 
     /// The part of the kernel's command line that is about the whole machine.
-    pub(super) fn machine_line(&self, mounts: &Mounts, disk: &[u64]) -> String {
+    pub(super) fn machine_line(&self, vm: &VmSettings, mounts: &Mounts, disk: &[u64]) -> String {
         let mut line = format!("tty={} {}", u8::from(std::io::stdin().is_terminal()), root_image::REMAP_AT_RESET);
         if let Some(calls) = &self.strace {
             line += &format!(" strace={calls}");
         }
         // The gateway reads these two.
-        line.extend(self.is_internal.then_some(" internal=1"));
-        line.extend(self.name_servers.iter().map(|server| format!(" forward_dns={server}")));
+        line.extend(vm.is_internal.then_some(" internal=1"));
+        line.extend(vm.name_servers.iter().map(|server| format!(" forward_dns={server}")));
         for (index, directory) in mounts.mount_points(disk.len()).iter().enumerate() {
             let access = mounts.named.get(index).map(|volume| if volume.read_only { "ro" } else { "rw" });
             line += &format!(" volume={}:{}", access.map_or(disk[index].to_string(), String::from), encode(directory));
@@ -245,8 +259,8 @@ impl Program {
     }
 
     /// The command line of the kernel that runs the program.
-    fn command_line(&self, start: &Start, mounts: &Mounts, disk: &[u64]) -> String {
-        let mut line = self.machine_line(mounts, disk);
+    fn command_line(&self, vm: &VmSettings, start: &Start, mounts: &Mounts, disk: &[u64]) -> String {
+        let mut line = self.machine_line(vm, mounts, disk);
         if let Some(user) = &start.user {
             line += &format!(" user={}", encode(user));
         }

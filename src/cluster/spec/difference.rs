@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use lockstep_hypervisor::settings::{Setting, Table};
 use serde_json::Value;
 
 use super::Spec;
-use super::program::{Program, Variable};
-use super::setting::Setting;
+use super::options::Options;
+use super::program::Variable;
 use crate::records::Document;
 
 /// A setting's value, and whether it may be shown.
@@ -63,8 +64,8 @@ fn settings(spec: &Spec) -> Settings {
         let arguments = std::mem::take(&mut guest.arguments);
         settings.extend((!arguments.is_empty()).then(|| ("arguments".into(), (format!("{arguments:?}"), false))));
         // Options that this release does not know are compared as a whole.
-        match guest.program() {
-            Ok(program) => add_program(program, &mut settings),
+        match guest.parsed_options() {
+            Ok(options) => add_options(options, &mut settings),
             Err(_) => drop(settings.insert("options".into(), (format!("{:?}", guest.options), false))),
         }
         guest.options.clear();
@@ -74,7 +75,8 @@ fn settings(spec: &Spec) -> Settings {
     settings
 }
 
-fn add_program(mut program: Program, settings: &mut Settings) {
+fn add_options(mut options: Options, settings: &mut Settings) {
+    let program = &mut options.program;
     for Variable { name, value } in std::mem::take(&mut program.env) {
         settings.insert(format!("variable {name}"), (format!("{value:?}"), false));
     }
@@ -83,7 +85,7 @@ fn add_program(mut program: Program, settings: &mut Settings) {
     }
     // Those are started and stopped while the guest runs.
     program.started.clear();
-    add_fields("", program.settings(), settings);
+    add_fields("", options.settings(), settings);
 }
 
 fn add_fields(prefix: &str, fields: Vec<Setting>, settings: &mut Settings) {

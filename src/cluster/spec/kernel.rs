@@ -13,6 +13,7 @@ use lockstep_image::cache;
 use lockstep_image::tree::{Kind, Node, Tree};
 use lockstep_machine::stock::{Kernel, MAX_FILE_BYTES, panic};
 
+use super::options::Options;
 use super::program::Program;
 
 /// The error for an option that a stock kernel cannot have.
@@ -65,11 +66,12 @@ impl super::Spec {
     }
 }
 
-impl Program {
+impl Options {
     /// Refuses the settings of one kind of guest for the other kind.
-    pub fn check_kind(&self) -> anyhow::Result<()> {
+    pub(crate) fn check_kind(&self) -> anyhow::Result<()> {
         let mut others = self.clone();
-        let (kernel, initrd, cpus) = (others.kernel.take(), others.initrd.take(), others.cpus.take());
+        let program = &mut others.program;
+        let (kernel, initrd, cpus) = (program.kernel.take(), program.initrd.take(), program.cpus.take());
         if kernel.is_none() {
             ensure!(initrd.is_none(), "--initrd is for a stock kernel (--kernel)");
             ensure!(cpus.is_none(), "--cpus is for a stock kernel (--kernel): any other guest has one processor");
@@ -81,7 +83,9 @@ impl Program {
             Some(option) => bail!("--{option} is for a program on lockstep's own kernel, and not for --kernel"),
         }
     }
+}
 
+impl Program {
     /// Reads its stock kernel from a root image, or from this host. `words`: the user's command line. `address`: see
     /// [`address_argument`].
     pub fn read_kernel(&self, root: Option<&Path>, words: &[String], address: Option<&str>) -> anyhow::Result<Kernel> {

@@ -3,9 +3,9 @@
 //!
 //! | module | what is in it |
 //! | --- | --- |
-//! | `setting` | reads, sets and clears a field by the name of its option |
+//! | `vm` | the settings of a whole VM |
 //! | [`program`] | the settings of a Linux program, with [`mounts`] and [`health_check`] |
-//! | `options` | converts them to the words that records store, and back |
+//! | `options` | both, with those of a pair; converts them to the words that records store, and back |
 //! | [`boot`], [`root_files`] | turn them into a root image and the kernel's command line |
 //! | `pod` | the same for a guest with several containers |
 //! | [`kernel`] | the same for a guest with a stock kernel |
@@ -20,13 +20,15 @@ pub(crate) mod difference;
 pub mod health_check;
 pub mod kernel;
 pub mod mounts;
-pub(crate) mod options;
+#[doc(hidden)]
+pub mod options;
 pub(crate) mod pod;
 pub mod program;
 pub mod protection;
 mod released;
 pub mod root_files;
-mod setting;
+#[doc(hidden)]
+pub mod vm;
 
 pub(crate) use released::GATEWAY_LABEL;
 

@@ -1,12 +1,40 @@
-//! Converts a [`Program`] to the words of a command line, and back. Records and `--json` have it in that form
-//! ([`Guest::options`]), and so do the programs of other releases. No other module looks into these words.
+//! The settings of a program, its VM and its pair, and their form as words of a command line. Records and `--json` have
+//! that form ([`Guest::options`]), and so do the programs of other releases. No other module looks into these words.
 
 use anyhow::Context;
+use lockstep_hypervisor::host::pair_settings::PairSettings;
+use lockstep_hypervisor::settings::{Setting, Table};
 
 use super::Guest;
 use super::address::Address;
-use super::program::{Program, Variable};
-use super::setting::Setting;
+use super::program::{Container, Program, Variable};
+use super::vm::VmSettings;
+
+/// [`Guest::options`], typed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Options {
+    /// Those of a Linux program, a pod or a stock kernel.
+    pub program: Program,
+    /// Those of the whole VM.
+    pub vm: VmSettings,
+    /// Those of its pair.
+    pub pair: PairSettings,
+}
+
+/// Records end with these options, in the order of release 0.6, because a VM boots anew when its words change. New
+/// settings need no entry.
+const LAST: [&str; 10] = [
+    "forward-dns",
+    "internal",
+    "pod",
+    "pod-started",
+    "address",
+    "open-port",
+    "all-ports",
+    "host-gateway",
+    "docker-socket",
+    "verify-outputs",
+];
 
 /// The options whose value is a word of its own. All others are `--NAME=VALUE`.
 const SEPARATE: [&str; 4] = ["env", "volume", "workdir", "user"];
@@ -38,9 +66,30 @@ fn as_address(option: &[String]) -> Option<Address> {
     option[0].strip_prefix("--address=")?.parse().ok()
 }
 
-impl Program {
-    /// Its settings as words of a command line.
-    pub fn options(&self) -> Vec<String> {
+fn name_and_value(option: &[String]) -> anyhow::Result<(&str, Option<&str>)> {
+    let (word, value) = match option[0].split_once('=') {
+        Some((word, value)) => (word, Some(value)),
+        None => (option[0].as_str(), option.get(1).map(String::as_str)),
+    };
+    Ok((word.strip_prefix("--").with_context(|| format!("{word} is no option of a program"))?, value))
+}
+
+impl Table for Options {
+    fn settings(&mut self) -> Vec<Setting<'_>> {
+        let mut all = self.program.settings();
+        all.extend(self.vm.settings());
+        all.extend(self.pair.settings());
+        for name in LAST {
+            let at = all.iter().position(|setting| setting.name == name).expect("a released setting stays");
+            all[at..].rotate_left(1);
+        }
+        all
+    }
+}
+
+impl Options {
+    /// The words of a command line.
+    pub(crate) fn words(&self) -> Vec<String> {
         let mut words = Vec::new();
         for Setting { name, field, .. } in self.clone().settings() {
             for value in field.values() {
@@ -54,18 +103,53 @@ impl Program {
         words
     }
 
-    /// The reverse of [`options`](Self::options).
-    pub fn from_options(words: &[String]) -> anyhow::Result<Self> {
-        let mut program = Program::default();
+    /// Reads such words. Fails if a later release has written an option that this one does not know.
+    pub fn parse(words: &[String]) -> anyhow::Result<Self> {
+        let mut options = Options::default();
         for option in split(words) {
-            let (word, value) = match option[0].split_once('=') {
-                Some((word, value)) => (word, Some(value)),
-                None => (option[0].as_str(), option.get(1).map(String::as_str)),
-            };
-            program
-                .add(word.strip_prefix("--").with_context(|| format!("{word} is no option of a program"))?, value)?;
+            let (name, value) = name_and_value(option)?;
+            options.add(name, value)?;
         }
-        Ok(program)
+        Ok(options)
+    }
+
+    /// Takes a value of the option with this name.
+    pub(crate) fn add(&mut self, name: &str, value: Option<&str>) -> anyhow::Result<()> {
+        // Agents parse every record often, so this does not order the rows.
+        let field = self.program.field(name).or_else(|| self.vm.field(name)).or_else(|| self.pair.field(name));
+        let unknown = || format!("this version of lockstep does not know the program's option --{name}");
+        field.with_context(unknown)?.add(value).with_context(|| format!("--{name}"))
+    }
+
+    /// The names of those that are set, and then those of a pod's containers.
+    pub(crate) fn used(mut self) -> Vec<&'static str> {
+        let mut containers = self.program.containers.clone();
+        let all = self.settings().into_iter().chain(containers.iter_mut().flat_map(Container::settings));
+        all.filter(|setting| !setting.field.values().is_empty()).map(|setting| setting.name).collect()
+    }
+
+    /// The name of the first one that is set.
+    pub fn first_option(self) -> Option<&'static str> {
+        self.used().first().copied()
+    }
+
+    /// Takes over what `given` sets, and keeps the rest.
+    pub(crate) fn change(&mut self, given: Options) {
+        self.program.amend(given.program);
+        self.vm.merge(given.vm);
+        self.pair.merge(given.pair);
+    }
+
+    /// The names that `--unset` takes.
+    pub(crate) fn independent_names() -> Vec<&'static str> {
+        Options::default().settings().iter().filter(|it| !it.is_dependent).map(|it| it.name).collect()
+    }
+
+    /// Removes the one with this name.
+    pub(crate) fn unset(&mut self, name: &str) {
+        if let Some(field) = self.field(name) {
+            field.clear();
+        }
     }
 }
 
@@ -80,6 +164,17 @@ impl Guest {
         split(&self.options).filter(|option| as_address(option).is_none()).flatten().cloned().collect()
     }
 
+    /// The words of its pair's options.
+    pub(crate) fn pair_options(&self) -> impl Iterator<Item = &String> {
+        let is_of_pair = |(name, _)| PairSettings::default().field(name).is_some();
+        split(&self.options).filter(move |option| name_and_value(option).is_ok_and(is_of_pair)).flatten()
+    }
+
+    /// See [`Options::parse`].
+    pub(crate) fn parsed_options(&self) -> anyhow::Result<Options> {
+        Options::parse(&self.options)
+    }
+
     /// The settings of its Linux program. Fails if a later release has written one that this one does not know.
     pub fn program(&self) -> anyhow::Result<Program> {
         Program::from_options(&self.options)
@@ -88,11 +183,6 @@ impl Guest {
     /// Whether it is a stock kernel.
     pub(crate) fn is_stock(&self) -> bool {
         self.program().is_ok_and(|program| program.kernel.is_some())
-    }
-
-    /// Replaces them.
-    pub fn set_program(&mut self, program: &Program) {
-        self.options = program.options();
     }
 
     /// Replaces the values of its variables, which may be secrets.
@@ -149,5 +239,41 @@ mod tests {
         assert_eq!(after("--no-healthcheck", "--health-retries=2"), "--health-retries=2");
         assert_eq!(after("--health-cmd=a", "--health-retries=2"), "--health-cmd=a --health-retries=2");
         assert_eq!(after("--no-healthcheck", "--user 7"), "--user 7 --no-healthcheck");
+    }
+
+    const OF_0_6: &str = "--user 7 --search-domain=lan --forward-dns=10.0.0.1 --internal --pod=a:search-domain=lan \
+                          --pod=a:all-ports --pod-started=a --address=dhcp --open-port=tcp:80:80:1 --all-ports \
+                          --host-gateway=host --docker-socket=/s --verify-outputs";
+
+    #[test]
+    fn the_options_of_release_0_6_keep_their_order() {
+        let options = guest(OF_0_6).parsed_options().unwrap();
+        assert!(options.vm.is_internal && options.vm.address.is_some() && options.pair != PairSettings::default());
+        assert_eq!(options.words().join(" "), OF_0_6);
+    }
+
+    #[test]
+    fn the_released_methods_of_a_program_keep_the_settings_of_its_vm_and_pair() {
+        let mut stored = guest(OF_0_6);
+        let mut program = stored.program().unwrap();
+        program.unset("address");
+        assert_eq!(program.options().join(" "), OF_0_6.replace(" --address=dhcp", ""));
+        program.change(guest("--address=dhcp").program().unwrap()).unwrap();
+        stored.set_program(&program);
+        assert_eq!(stored, guest(OF_0_6));
+        assert!(Program::setting_names().ends_with(&["address", "verify-outputs"]));
+        assert!(guest("--kernel=/k --internal").program().unwrap().check_kind().is_err());
+    }
+
+    #[test]
+    fn a_restore_gets_the_options_of_its_pair_despite_those_of_a_later_release() {
+        let stored = guest("--workdir --verify-outputs --later=1 --internal --verify-outputs");
+        assert_eq!(Vec::from_iter(stored.pair_options()), ["--verify-outputs"]);
+    }
+
+    #[test]
+    fn no_two_settings_have_one_name() {
+        let names = Vec::from_iter(Options::default().settings().iter().map(|setting| setting.name));
+        assert_eq!(std::collections::BTreeSet::from_iter(&names).len(), names.len());
     }
 }

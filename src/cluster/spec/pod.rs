@@ -7,11 +7,13 @@
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
+use lockstep_hypervisor::settings::{Element, Setting, Table};
 use lockstep_image::tree::Tree;
 
 use super::boot::{LinuxBoot, Root, encode};
+use super::options::Options;
 use super::program::{Container, Program, Variable};
-use super::setting::{Field, Setting, taken};
+use super::vm::VmSettings;
 
 impl Container {
     /// Each field with the name of its option.
@@ -35,39 +37,27 @@ impl Container {
     }
 }
 
-impl Field for Vec<Container> {
-    fn values(&self) -> Vec<Option<String>> {
+impl Element for Container {
+    fn values(&self) -> Vec<String> {
         let mut values = Vec::new();
-        for container in self {
-            for Setting { name, field, .. } in container.clone().settings() {
-                let value = |value: Option<String>| value.map(|value| format!("={value}")).unwrap_or_default();
-                values.extend(
-                    field.values().into_iter().map(|it| Some(format!("{}:{name}{}", container.name, value(it)))),
-                );
-            }
+        for Setting { name, field, .. } in self.clone().settings() {
+            let value = |value: Option<String>| value.map(|value| format!("={value}")).unwrap_or_default();
+            values.extend(field.values().into_iter().map(|it| format!("{}:{name}{}", self.name, value(it))));
         }
         values
     }
 
-    fn add(&mut self, value: Option<&str>) -> anyhow::Result<()> {
+    fn add_to(pod: &mut Vec<Self>, value: Option<&str>) -> anyhow::Result<()> {
         let (name, option) = value.and_then(|value| value.split_once(':')).context("write NAME:OPTION[=VALUE]")?;
         let (option, value) = option.split_once('=').map_or((option, None), |(option, value)| (option, Some(value)));
-        let index = self.iter().position(|known| known.name == name).unwrap_or_else(|| {
-            self.push(Container { name: name.into(), ..Container::default() });
-            self.len() - 1
+        let index = pod.iter().position(|known| known.name == name).unwrap_or_else(|| {
+            pod.push(Container { name: name.into(), ..Container::default() });
+            pod.len() - 1
         });
         // Pods do not nest.
-        let setting = self[index].settings().into_iter().find(|setting| setting.name == option && option != "pod");
+        let setting = pod[index].settings().into_iter().find(|setting| setting.name == option && option != "pod");
         let unknown = || format!("this version of lockstep does not know the option --{option} of `{name}`");
         setting.with_context(unknown)?.field.add(value)
-    }
-
-    fn take_from(&mut self, given: &mut dyn Field) {
-        self.extend(taken::<Self>(given));
-    }
-
-    fn clear(&mut self) {
-        Vec::clear(self);
     }
 }
 
@@ -83,18 +73,8 @@ impl Program {
         if self.mounts()?.host.is_empty() {
             rest.volumes.clear();
         }
-        for name in [
-            "container",
-            "client-addresses",
-            "strace",
-            "compose-service",
-            "forward-dns",
-            "internal",
-            "pod",
-            "pod-started",
-            "address",
-            "open-port",
-        ] {
+        let mut rest = Options { program: rest, ..Options::default() };
+        for name in ["container", "client-addresses", "strace", "compose-service", "pod", "pod-started"] {
             rest.unset(name);
         }
         match rest.first_option() {
@@ -137,11 +117,11 @@ impl Program {
         Ok(settings)
     }
 
-    pub(super) fn boot_pod(&self, root: Root, disk: &[u64]) -> anyhow::Result<LinuxBoot> {
+    pub(super) fn boot_pod(&self, vm: &VmSettings, root: Root, disk: &[u64]) -> anyhow::Result<LinuxBoot> {
         let Root::Image(path) = root else { bail!("several services need their root image (--root)") };
         let ((root, image), mounts) = (lockstep_machine::image::open(path)?, self.mounts()?);
         ensure!(mounts.named.len() == disk.len(), "the guest's disk lacks its volumes (--volume)");
-        let mut command_line = self.machine_line(&mounts, disk);
+        let mut command_line = self.machine_line(vm, &mounts, disk);
         command_line += if self.sees_clients { " clients=1" } else { "" };
         for container in &self.containers {
             let (name, mut files) = (&container.name, Tree::default());
@@ -178,7 +158,7 @@ mod tests {
 
     #[test]
     fn a_pod_refuses_the_settings_of_one_program() {
-        program("--env b/B=1").unwrap().check_pod().unwrap();
+        program("--env b/B=1 --internal --address=dhcp --verify-outputs").unwrap().check_pod().unwrap();
         for (more, option) in [("--env B=1", "--env"), ("--user 7", "--user"), ("--volume /x:/y:ro", "--volume")] {
             assert!(program(more).unwrap().check_pod().unwrap_err().to_string().starts_with(option));
         }

@@ -2,21 +2,21 @@
 //! from them.
 //!
 //! A new setting needs a field and a row in `Program::settings`, an option in `src/lockstep/cli/args/program.rs`, and
-//! its use in `boot.rs`. Records, the way to a replica, `update` and `--unset` follow from the row.
+//! its use in `boot.rs`. Records, the way to a replica, `update` and `--unset` follow from the row. What concerns
+//! a whole VM or its pair belongs in `VmSettings` or `PairSettings`.
 
 use std::convert::Infallible;
 use std::fmt;
-use std::net::IpAddr;
 use std::str::FromStr;
 
-use anyhow::Context;
 pub use lockstep_compose::{Sysctl, Ulimit};
+use lockstep_hypervisor::host::pair_settings::PairSettings;
+use lockstep_hypervisor::settings::{Setting, Table};
 use lockstep_machine::machine::system_calls::CallNames;
 
-use super::address::{Address, OpenPorts};
 use super::health_check::HealthCheck;
 use super::mounts::{self, Directory, FileAccess, Mounts, Share, WrittenMount};
-use super::setting::Setting;
+use super::vm::VmSettings;
 
 /// How a Linux program is started. What is not set comes from its image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -72,19 +72,7 @@ pub struct Program {
     /// Its search domains, where `.` is none. Empty: those of the host.
     #[doc(hidden)]
     pub search_domains: Vec<String>,
-    /// The name servers that the gateway asks for it. Empty: those of the host.
-    #[doc(hidden)]
-    pub name_servers: Vec<IpAddr>,
-    /// Whether the gateway lets none of its packets out.
-    #[doc(hidden)]
-    pub is_internal: bool,
-    /// Its VM's own address, beside user-mode networking.
-    #[doc(hidden)]
-    pub address: Option<Address>,
-    /// The ports that are open there. They follow from the published ones, but only a boot changes them.
-    #[doc(hidden)]
-    pub open_ports: Vec<OpenPorts>,
-    /// Whether all its sockets are open there too.
+    /// Whether all its sockets are open at its VM's own address.
     #[doc(hidden)]
     pub opens_all_ports: bool,
     /// The names in its `/etc/hosts` for whichever host runs it.
@@ -93,9 +81,6 @@ pub struct Program {
     /// The paths at which it has the read-only Docker API.
     #[doc(hidden)]
     pub docker_sockets: Vec<String>,
-    /// Whether even an equal backup reproduces each output before it leaves.
-    #[doc(hidden)]
-    pub verifies_outputs: bool,
     /// If there are any, it is a pod, and they run in its place.
     #[doc(hidden)]
     pub containers: Vec<Container>,
@@ -109,6 +94,8 @@ pub struct Program {
     pub initrd: Option<String>,
     /// The number of its processors.
     pub cpus: Option<u8>,
+    /// Only for the module `released`, whose methods take and return all of a record's options as a `Program`.
+    pub(crate) released: (VmSettings, PairSettings),
 }
 
 /// One of the programs of a pod.
@@ -132,9 +119,8 @@ pub struct Container {
     pub(crate) program: Program,
 }
 
-impl Program {
-    /// Each field with the name of its option, in the order in which records have them.
-    pub(crate) fn settings(&mut self) -> Vec<Setting<'_>> {
+impl Table for Program {
+    fn settings(&mut self) -> Vec<Setting<'_>> {
         let Program {
             env,
             volumes,
@@ -163,16 +149,12 @@ impl Program {
             has_no_input,
             extra_hosts,
             search_domains,
-            name_servers,
-            is_internal,
-            address,
-            open_ports,
             opens_all_ports,
             host_aliases,
             docker_sockets,
-            verifies_outputs,
             containers,
             started,
+            released: _,
         } = self;
         vec![
             Setting::hidden("env", env),
@@ -197,43 +179,27 @@ impl Program {
             Setting::dependent("no-healthcheck", is_disabled),
             Setting::hidden("strace", strace),
             Setting::dependent("compose-service", service),
-            Setting { is_dependent: true, ..Setting::shown("kernel", kernel) },
+            Setting::shown_dependent("kernel", kernel),
             Setting::shown("initrd", initrd),
             Setting::shown("cpus", cpus),
             Setting::shown("ulimit", ulimits),
             Setting::shown("sysctl", sysctls),
             Setting::shown("shm-size", shm_bytes),
             Setting::hidden("read-only", is_read_only),
-            Setting { is_dependent: true, ..Setting::shown("writable-file", writable_files) },
+            Setting::shown_dependent("writable-file", writable_files),
             Setting::dependent("no-stdin", has_no_input),
-            Setting { is_dependent: true, ..Setting::shown("extra-host", extra_hosts) },
-            Setting { is_dependent: true, ..Setting::shown("search-domain", search_domains) },
-            Setting { is_dependent: true, ..Setting::shown("forward-dns", name_servers) },
-            Setting::dependent("internal", is_internal),
+            Setting::shown_dependent("extra-host", extra_hosts),
+            Setting::shown_dependent("search-domain", search_domains),
             Setting::dependent("pod", containers),
             Setting::dependent("pod-started", started),
-            Setting::shown("address", address),
-            Setting { is_dependent: true, ..Setting::shown("open-port", open_ports) },
             Setting::dependent("all-ports", opens_all_ports),
-            Setting { is_dependent: true, ..Setting::shown("host-gateway", host_aliases) },
-            Setting { is_dependent: true, ..Setting::shown("docker-socket", docker_sockets) },
-            Setting::hidden("verify-outputs", verifies_outputs),
+            Setting::shown_dependent("host-gateway", host_aliases),
+            Setting::shown_dependent("docker-socket", docker_sockets),
         ]
     }
+}
 
-    /// Takes a value of the option with this name.
-    pub(crate) fn add(&mut self, name: &str, value: Option<&str>) -> anyhow::Result<()> {
-        let setting = self.settings().into_iter().find(|setting| setting.name == name);
-        let unknown = || format!("this version of lockstep does not know the program's option --{name}");
-        setting.with_context(unknown)?.field.add(value).with_context(|| format!("--{name}"))
-    }
-
-    /// The name of the first option that it has.
-    #[doc(hidden)]
-    pub fn first_option(&self) -> Option<&'static str> {
-        self.clone().used_settings().first().copied()
-    }
-
+impl Program {
     /// Its volumes, by kind. Fails if they contradict each other.
     pub fn mounts(&self) -> anyhow::Result<Mounts> {
         let mounts = Mounts::sorted(self.volumes.iter().map(|volume| volume.mount().clone()))?;
@@ -252,20 +218,13 @@ impl Program {
         Ok(mounts.host.iter().any(|files| files.is_below(&covered) || mounts.is_seed(files)))
     }
 
-    /// The names of the options that it has, and then those of its containers.
-    pub(crate) fn used_settings(mut self) -> Vec<&'static str> {
-        let mut containers = self.containers.clone();
-        let all = self.settings().into_iter().chain(containers.iter_mut().flat_map(Container::settings));
-        all.filter(|setting| !setting.field.values().is_empty()).map(|setting| setting.name).collect()
-    }
-
     /// The value that it gives a variable.
     pub(crate) fn variable(&self, name: &str) -> Option<&str> {
         self.env.iter().rfind(|variable| variable.name == name)?.value.as_deref()
     }
 
     /// Takes over what `given` sets, and keeps the rest. Variables and volumes are replaced one by one.
-    pub fn change(&mut self, mut given: Program) -> anyhow::Result<()> {
+    pub(super) fn amend(&mut self, mut given: Program) {
         for variable in std::mem::take(&mut given.env) {
             match self.env.iter_mut().rfind(|known| known.name == variable.name) {
                 Some(known) => *known = variable,
@@ -277,26 +236,8 @@ impl Program {
         self.ulimits.retain(|own| given.ulimits.iter().all(|new| new.name() != own.name()));
         self.sysctls.retain(|own| given.sysctls.iter().all(|new| new.name() != own.name()));
         self.health.make_way_for(&given.health);
-        for (own, given) in self.settings().into_iter().zip(given.settings()) {
-            own.field.take_from(given.field);
-        }
+        self.merge(given);
         self.tmpfs.sort();
-        Ok(())
-    }
-
-    /// The names that [`unset`](Self::unset) takes.
-    pub fn setting_names() -> Vec<&'static str> {
-        Program::default()
-            .settings()
-            .iter()
-            .filter(|setting| !setting.is_dependent)
-            .map(|setting| setting.name)
-            .collect()
-    }
-
-    /// Removes the setting whose option has this name.
-    pub fn unset(&mut self, name: &str) {
-        self.settings().into_iter().filter(|setting| setting.name == name).for_each(|setting| setting.field.clear());
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::replica_status::REPLICA_PATIENCE;
 use super::{View, Vm};
 use crate::spec::address::OpenPorts;
-use crate::spec::program::Program;
+use crate::spec::options::Options;
 
 /// How long a command waits for a lease.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -30,21 +30,22 @@ pub(crate) async fn ask(view: &View, timeout: Duration) -> BTreeMap<String, Ipv4
     futures_util::future::join_all(Vec::from_iter(questions)).await.into_iter().flatten().collect()
 }
 
-fn open_ports(program: &Program) -> String {
+fn open_ports(Options { program, vm, .. }: &Options) -> String {
     let whole = program
         .containers
         .iter()
         .filter(|it| it.program.opens_all_ports)
         .map(|it| format!("all ports of `{}`", it.name));
     let whole = whole.chain(program.opens_all_ports.then(|| "all ports".into()));
-    let all = Vec::from_iter(whole.chain(program.open_ports.iter().map(OpenPorts::outer)));
+    let all = Vec::from_iter(whole.chain(vm.open_ports.iter().map(OpenPorts::outer)));
     if all.is_empty() { "no port".into() } else { all.join(", ") }
 }
 
 /// Tells the user the address of a VM that runs, and what is open there.
 pub(crate) async fn announce(name: &str, vm: &Vm) -> std::io::Result<()> {
-    let program = vm.runner().and(vm.spec.as_ref()).and_then(|spec| spec.is.guest.as_ref()?.program().ok());
-    let Some(program @ Program { address: Some(address), .. }) = &program else { return Ok(()) };
+    let options = vm.runner().and(vm.spec.as_ref()).and_then(|spec| spec.is.guest.as_ref()?.parsed_options().ok());
+    let Some(options) = options else { return Ok(()) };
+    let Some(address) = &options.vm.address else { return Ok(()) };
     let lease = async {
         loop {
             match of(vm, REPLICA_PATIENCE).await {
@@ -54,7 +55,7 @@ pub(crate) async fn announce(name: &str, vm: &Vm) -> std::io::Result<()> {
         }
     };
     let caution = if address.is_routed { "" } else { "; the hosts' firewalls do not apply there" };
-    let open = format!("with {} open{caution}", open_ports(program));
+    let open = format!("with {} open{caution}", open_ports(&options));
     match timeout(LEASE_TIMEOUT, lease).await {
         Ok(ip) => print(&format!("{name}: at {ip}, {open}\n"))?,
         Err(_) => note!("warning: no DHCP server has answered `{name}` yet. It keeps asking for an address, {open}"),

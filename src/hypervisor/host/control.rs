@@ -19,6 +19,7 @@ use tokio::sync::{Notify, broadcast, mpsc, oneshot, watch};
 use super::events::{Event, What};
 use super::exit_report::ExitReport;
 use super::outgoing::Totals;
+use super::pair_settings::PairSettings;
 use super::{HostError, system};
 use crate::console::buffer::ConsoleBuffer;
 use crate::console_port::wire::{Answer, Command};
@@ -108,14 +109,14 @@ impl Summary {
     }
 }
 
-/// How far a host relies on the processors of the others.
+/// What a replica is told when it starts.
 #[doc(hidden)]
-#[derive(Clone, Copy, Debug, Default)]
-pub struct ProcessorSettings {
-    /// Even an equal backup must reproduce each output before it leaves.
-    pub verifies_outputs: bool,
-    /// Another kind may have written the machine log, or may restore it.
-    pub may_differ: bool,
+#[derive(Clone, Debug, Default)]
+pub struct ReplicaSettings {
+    /// Those of its pair, until it becomes a backup.
+    pub pair: PairSettings,
+    /// Another kind of processor may have written the machine log, or may restore it.
+    pub has_mixed_hosts: bool,
 }
 
 /// The status of this host, and the operator's requests.
@@ -143,7 +144,7 @@ pub struct HostControl {
     keeper: OnceLock<Arc<Keeper>>,
     snapshot_after: OnceLock<Duration>,
     snapshot_status: Mutex<Option<SnapshotStatus>>,
-    processors: OnceLock<ProcessorSettings>,
+    settings: OnceLock<ReplicaSettings>,
     pair_status: Mutex<PairStatus>,
 }
 
@@ -178,7 +179,7 @@ impl HostControl {
             keeper: OnceLock::new(),
             snapshot_after: OnceLock::new(),
             snapshot_status: Mutex::new(None),
-            processors: OnceLock::new(),
+            settings: OnceLock::new(),
             pair_status: Mutex::default(),
         })
     }
@@ -319,12 +320,12 @@ impl HostControl {
 
     /// Only the first call has an effect, and only before the host runs.
     #[doc(hidden)]
-    pub fn set_processors(&self, settings: ProcessorSettings) {
-        let _ = self.processors.set(settings);
+    pub fn set_settings(&self, settings: ReplicaSettings) {
+        let _ = self.settings.set(settings);
     }
 
-    pub(super) fn processors(&self) -> ProcessorSettings {
-        self.processors.get().copied().unwrap_or_default()
+    pub(super) fn settings(&self) -> &ReplicaSettings {
+        self.settings.get_or_init(ReplicaSettings::default)
     }
 
     pub(super) fn set_pair_status(&self, status: PairStatus) {

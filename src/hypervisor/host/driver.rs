@@ -102,7 +102,8 @@ where
         loop {
             self.settle()?;
             if let Some(guest) = &self.host.guest {
-                let has_other_restorer = self.host.machine_log.is_some() && self.host.control.processors().may_differ;
+                let has_other_restorer =
+                    self.host.machine_log.is_some() && self.host.control.settings().has_mixed_hosts;
                 guest.safe_mode.set_checks_states(self.protocol.common().is_verified() || has_other_restorer);
             }
             self.run_protocol()?;

@@ -24,6 +24,8 @@ pub mod name_in_use;
 pub mod outgoing;
 pub mod pair;
 mod pair_error;
+#[doc(hidden)]
+pub mod pair_settings;
 mod primary;
 mod relief;
 pub mod replay;

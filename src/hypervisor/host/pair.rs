@@ -98,7 +98,7 @@ pub async fn run_host(site: HostConfig, start: Start) -> Result<PairEnd, PairErr
     let relief = control.keeper().map(|keeper| task::spawn(relief::follow(keeper.clone(), control.clone())));
     let arbiter = BootArbiter::new(arbiter, matches!(start, Start::Primary(_)));
     let mut host = HostState {
-        terms: Terms::new(&me, control.processors().verifies_outputs),
+        terms: Terms::new(&me, control.settings().pair.clone()),
         pairing: Pairing::Equal,
         guest_cpu: None,
         arbiter_client: ArbiterClient::new(arbiter.clone(), me.clone(), Times::default())
@@ -213,7 +213,7 @@ fn prepare(host: &mut HostState, boot: &Boot) -> Result<(AnyMachine, Recording),
 /// The report of a host whose restore has diverged. The guest has ended if no other host could do better.
 fn loss(host: &HostState) -> Option<ExitReport> {
     let (guest, divergence) = host.guest.as_ref().zip(host.divergence.as_ref())?;
-    let in_cluster = || host.control.processors().may_differ.then(|| "the cluster may have several kinds".into());
+    let in_cluster = || host.control.settings().has_mixed_hosts.then(|| "the cluster may have several kinds".into());
     if let Some(difference) = possible_cause(&guest.boot).or_else(in_cluster) {
         return Some(ExitReport::failure(format!(
             "its log has diverged at entry {}, and may need the processor that wrote it ({difference}). To boot it from \

@@ -139,7 +139,7 @@ impl<'a> Driver<'a> {
         host.control.set_live(true);
         host.operate();
         let needs_snapshot = host.machine_log.as_ref().is_some_and(HostLog::is_cut);
-        let wants_snapshot = protocol.common().is_verified() || host.control.processors().may_differ;
+        let wants_snapshot = protocol.common().is_verified() || host.control.settings().has_mixed_hosts;
         let mut driver = Self::with(
             host,
             protocol,

@@ -135,7 +135,7 @@ impl HostState {
         self.pairing = match peer_role {
             message::Role::Backup => both.map(|(own, backup)| own.pairing(backup)),
             message::Role::Primary => {
-                self.terms.verifies_outputs = both.is_some_and(|(_, primary)| primary.verifies_outputs);
+                self.terms.pair = both.map(|(_, primary)| primary.pair.clone()).unwrap_or_default();
                 both.map(|(own, primary)| primary.pairing(own))
             }
         }
@@ -149,7 +149,11 @@ impl HostState {
         self.terms.takes_any_cpu = Revision::of(boot) >= Revision::V6 && !ignores_backup;
         self.guest_cpu = Some(Description::of(&boot.cpuid).cpu);
         self.terms.takes_checkpoints = self.takes_checkpoints();
-        if self.terms.verifies_outputs && !self.terms.takes_any_cpu { Err(PairError::CannotVerify) } else { Ok(()) }
+        if self.terms.pair.verifies_outputs && !self.terms.takes_any_cpu {
+            Err(PairError::CannotVerify)
+        } else {
+            Ok(())
+        }
     }
 
     /// Takes over what the primary decides for both hosts.

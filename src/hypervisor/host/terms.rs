@@ -4,6 +4,8 @@ use lockstep_machine::machine::cpuid;
 use lockstep_replication::{Identity, Pairing, cpus_match};
 use serde::{Deserialize, Serialize};
 
+use super::pair_settings::PairSettings;
+
 /// What a replica announces beside its features.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -16,22 +18,23 @@ pub(super) struct Terms {
     pub takes_any_cpu: bool,
     /// Of a primary.
     pub takes_checkpoints: bool,
-    /// Of a primary: even with an equal backup.
-    pub verifies_outputs: bool,
+    /// Of a primary.
+    #[serde(flatten)]
+    pub pair: PairSettings,
 }
 
 impl Terms {
     /// Those of a host that has no guest yet.
-    pub fn new(me: &Identity, verifies_outputs: bool) -> Self {
+    pub fn new(me: &Identity, pair: PairSettings) -> Self {
         let (cpu, kind, allows_other_cpu) = (me.cpu().into(), cpuid::kind_of_host(), me.allows_other_cpu());
-        Terms { cpu, kind, allows_other_cpu, verifies_outputs, ..Terms::default() }
+        Terms { cpu, kind, allows_other_cpu, pair, ..Terms::default() }
     }
 
     /// How this primary works with `backup`. With [`Pairing::Equal`], unequal hosts refuse each other.
     pub fn pairing(&self, backup: &Terms) -> Pairing {
         let is_tolerant = self.allows_other_cpu && backup.allows_other_cpu;
         let is_trusted = cpus_match(&self.cpu, &backup.cpu, is_tolerant) && (is_tolerant || self.kind == backup.kind);
-        match (self.verifies_outputs || self.takes_any_cpu && !is_trusted, self.takes_checkpoints) {
+        match (self.pair.verifies_outputs || self.takes_any_cpu && !is_trusted, self.takes_checkpoints) {
             (false, _) => Pairing::Equal,
             (true, true) => Pairing::Checkpoints,
             (true, false) => Pairing::Verified,
@@ -62,7 +65,21 @@ mod tests {
         ] {
             assert_eq!(primary.pairing(&backup), expected, "{backup:?}");
             assert_eq!(Terms { takes_any_cpu: false, ..primary.clone() }.pairing(&backup), Pairing::Equal);
-            assert_eq!(Terms { verifies_outputs: true, ..primary.clone() }.pairing(&backup), Pairing::Verified);
+            let mut verifying = primary.clone();
+            verifying.pair.verifies_outputs = true;
+            assert_eq!(verifying.pairing(&backup), Pairing::Verified);
         }
+    }
+
+    #[test]
+    fn the_terms_of_release_0_6_are_read_and_sent_unchanged() {
+        let sent = concat!(
+            r#"{"cpu":"A","kind":"kvm","allows_other_cpu":false,"takes_any_cpu":true,"takes_checkpoints":false,"#,
+            r#""verifies_outputs":true}"#
+        );
+        let terms: Terms = serde_json::from_str(sent).unwrap();
+        assert!(terms.pair.verifies_outputs);
+        assert_eq!(serde_json::to_string(&terms).unwrap(), sent);
+        assert_eq!(serde_json::from_str::<Terms>(r#"{"later":[1]}"#).unwrap().pair, PairSettings::default());
     }
 }

@@ -136,7 +136,7 @@ fn backup(args: BackupArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
             config.listener.local_addr()?,
             control.local_addr()?
         );
-        config.control.set_processors(args.handed.processors(false));
+        config.control.set_settings(args.handed.settings(Default::default()));
         args.snapshots.apply(&config.control);
         run_side(config, control, Start::Backup, listing, keeping).await
     })

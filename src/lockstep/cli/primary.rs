@@ -113,7 +113,7 @@ impl PrimaryArgs {
 fn primary(args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
     let (name, mut launch) = (&args.machine.name, args.handed.launch_or(|| args.launch())?);
     // An agent names the disk too, and so creates no volume.
-    let named = launch.program.mounts()?.named;
+    let named = launch.options.program.mounts()?.named;
     let new_disk = Disk::replicated(&named).filter(|_| launch.disk.is_none());
     launch.disk = launch.disk.or(new_disk.clone());
     launch.check(BootedBy::ThisProcess)?;
@@ -128,8 +128,7 @@ fn primary(args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
     let mut settings = Settings { start_alone: args.start_alone, ..args.times.settings_for(protection)? };
     let disk = open_disk(disk_of(&launch), Owner::Pair(name), Some(&args.pair.arbiter))?;
     let mut boot = boot(name, &launch, disk.as_deref(), Unkept::Warn)?;
-    let verifies_outputs = launch.program.verifies_outputs;
-    if !args.any_cpu && !verifies_outputs {
+    if !args.any_cpu && !launch.options.pair.verifies_outputs {
         // The backup may be of release 0.5.
         boot.cpuid = processor(&launch, Revision::V5)?;
     }
@@ -210,7 +209,7 @@ fn primary(args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
                 Start::Primary(Box::new(boot))
             }
         };
-        config.control.set_processors(args.handed.processors(verifies_outputs));
+        config.control.set_settings(args.handed.settings(launch.options.pair.clone()));
         args.snapshots.apply(&config.control);
         run_side(config, control, start, listing, keeping).await
     })

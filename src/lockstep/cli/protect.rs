@@ -205,7 +205,7 @@ pub fn run(args: ProtectArgs) -> anyhow::Result<ExitCode> {
 impl ProtectArgs {
     /// What these options change.
     pub(super) fn amending(&self) -> anyhow::Result<Amending<'_>> {
-        let program = self.program.program()?;
+        let options = self.program.options()?;
         let network = Network {
             card: self.net.as_deref().map(Card::for_agents).transpose().context("--net")?,
             choice: self.networks.choice()?,
@@ -215,8 +215,8 @@ impl ProtectArgs {
         let avoid = self.avoid.iter().filter(|vm| !vm.is_empty()).cloned();
         let amendment = Amendment {
             unset: self.unset.clone(),
-            guest: self.guest(program.kernel.is_some())?,
-            program,
+            guest: self.guest(options.program.kernel.is_some())?,
+            options,
             arguments: self.arguments.clone(),
             cpu: self.cpu,
             memory_mib: self.memory,

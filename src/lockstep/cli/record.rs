@@ -43,7 +43,7 @@ pub struct RecordArgs {
 /// `lockstep record`.
 pub fn record(mut args: RecordArgs) -> anyhow::Result<ExitCode> {
     let mut vm = Vm::of(&args.machine, &args.from)?;
-    if vm.launch.program.kernel.is_some() {
+    if vm.launch.options.program.kernel.is_some() {
         return Err(needs_replay("record"));
     }
     args.solo.begin(&mut vm)?;

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
+use clap::Arg;
 use lockstep_arbiter::catalogue;
 use lockstep_arbiter::ensemble::despite_election;
 use lockstep_cluster::launch_settings::{Card, Disk, Launch};
@@ -14,6 +15,8 @@ use lockstep_hypervisor::execution::captures::When;
 use lockstep_hypervisor::host::exit_report::ExitReport;
 use lockstep_hypervisor::host::name_in_use::refuse_if_it_runs;
 use lockstep_hypervisor::host::pair::Start;
+use lockstep_hypervisor::host::pair_settings::PairSettings;
+use lockstep_hypervisor::settings::Table;
 use lockstep_machine::machine::{cpuid, root_image, vcpu};
 use lockstep_replication::Settings;
 use lockstep_store::catalogue::Known;
@@ -25,6 +28,7 @@ use super::args::launch::{TimeArgs, of_devices};
 use super::args::pair::{DEFAULT_CONTROL, PairArgs};
 use super::args::protection::{ReleaseArgs, SnapshotArgs};
 use super::args::publish::PublishArgs;
+use super::args::settings::SettingArgs;
 use super::launch::devices::{disk_of, open_disk, open_port};
 use super::launch::replica::{channel_runtime, run_side, with_exit_report};
 use super::launch::solo;
@@ -42,6 +46,7 @@ use super::volume::CatalogueArgs;
 /// to look at something or to take back a mistake. The copy has no network unless `--net` gives it one. This is not
 /// possible if the VM has a disk.
 #[derive(Clone, Debug, clap::Args)]
+#[command(mut_args(for_restore))]
 pub struct RestoreArgs {
     /// Name of the VM
     #[arg(value_name = "VM")]
@@ -96,9 +101,14 @@ pub struct RestoreArgs {
     /// still does, it stops
     #[arg(long, value_name = "GENERATION", conflicts_with_all = ["rejoin", "replace", "at"])]
     only_after: Option<u64>,
-    /// Let even an equal backup verify the outputs, as in `lockstep primary`
-    #[arg(long, conflicts_with = "at")]
-    verify_outputs: bool,
+    #[command(flatten)]
+    settings: SettingArgs<PairSettings>,
+}
+
+/// Adapts the options of a pair: a copy runs alone, and their long help is about a boot.
+fn for_restore(option: Arg) -> Arg {
+    let is_of_pair = PairSettings::default().field(option.get_id().as_str()).is_some();
+    if is_of_pair { option.conflicts_with("at").long_help(None) } else { option }
 }
 
 /// Runs the host of a VM that is restored.
@@ -195,7 +205,7 @@ fn restore(args: RestoreArgs, launch: Launch, keeping: Option<Keeping>) -> anyho
             config.listener.local_addr()?,
             control.local_addr()?
         );
-        config.control.set_processors(args.handed.processors(args.verify_outputs));
+        config.control.set_settings(args.handed.settings(args.settings.0.clone()));
         args.snapshots.apply(&config.control);
         run_side(config, control, Start::MachineLog, listing, keeping).await
     })

@@ -18,6 +18,7 @@ use crate::launch_settings::Protection;
 use crate::records::{Document, MAX_BYTES};
 use crate::spec::boot::{check_host_name, signal_number};
 use crate::spec::mounts::WrittenMount;
+use crate::spec::options::Options;
 use crate::spec::program::{Container, Program};
 use crate::spec::{Card, Guest, Spec};
 
@@ -85,7 +86,7 @@ fn by_vm<'a>(project: &Project, services: impl IntoIterator<Item = &'a Service>)
 
 /// The size of a VM's record, without what its images and the cluster add.
 fn least_record_bytes(project: &Project, vm: &str, members: &[&Service]) -> anyhow::Result<usize> {
-    let (mut program, mut arguments) = (Program::default(), Vec::new());
+    let (mut options, mut arguments) = (Options::default(), Vec::new());
     let (mut joined, mut publish) = (Networks::new(), Vec::new());
     for &service in members {
         // A service of release 0.4 may run without its limits.
@@ -99,9 +100,9 @@ fn least_record_bytes(project: &Project, vm: &str, members: &[&Service]) -> anyh
                 program: pod::contained(own),
                 ..Container::default()
             };
-            pod::add_container(&mut program, &mut container);
+            pod::add_container(&mut options.program, &mut container);
         } else {
-            (program, arguments) = (own, words);
+            (options, arguments) = (super::options_of(project, service, own), words);
         }
         for (network, aliases) in networks(project, service)? {
             joined.entry(network).or_default().extend(aliases);
@@ -110,7 +111,7 @@ fn least_record_bytes(project: &Project, vm: &str, members: &[&Service]) -> anyh
             publish.push(published(port, port.published.unwrap_or(FREE_PORTS.start)).to_string());
         }
     }
-    let guest = Some(Guest { options: program.options(), arguments, ..Guest::default() });
+    let guest = Some(Guest { options: options.words(), arguments, ..Guest::default() });
     let net = (!joined.is_empty()).then(|| Card::member(&Membership::new(vm, joined)));
     Ok(Spec { guest, net, publish, ..Spec::default() }.to_bytes().len())
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use lockstep_compose::{Condition, Project, Restart, Service};
 use lockstep_hypervisor::net::user::membership::{Membership, Networks};
+use lockstep_hypervisor::settings::Table;
 use lockstep_image::bind;
 use lockstep_image::container::Config;
 use lockstep_image::tree::{Kind, Node, ROOT, Tree};
@@ -17,8 +18,10 @@ use crate::operations::protect::{first_difference, root_here};
 use crate::scheduling::features::{self, Feature};
 use crate::spec::Spec;
 use crate::spec::mounts::{NamedVolume, Share, WrittenMount};
+use crate::spec::options::Options;
 use crate::spec::program::{Container, Program, Variable};
 use crate::spec::root_files::{add_host_files, private_image};
+use crate::spec::vm::VmSettings;
 
 /// Where the pod's root image has what each volume starts with, and so where its kernel mounts it.
 const VOLUMES: &str = "/.lockstep/volumes";
@@ -56,22 +59,13 @@ fn container(project: &Project, member: &Settings, members: &[&Settings]) -> any
         after: after.collect(),
         shares: member.shares.clone().unwrap_or_default(),
         memory_limit_mib: service.memory_bytes.map(|bytes| bytes.div_ceil(1 << 20)),
-        program: contained(launch.program),
+        program: contained(launch.options.program),
     })
 }
 
 /// A program without the settings that only a whole pod has.
 pub(super) fn contained(program: Program) -> Program {
-    Program {
-        service: None,
-        sees_clients: false,
-        name_servers: Vec::new(),
-        is_internal: false,
-        verifies_outputs: false,
-        address: None,
-        open_ports: Vec::new(),
-        ..program
-    }
+    Program { service: None, sees_clients: false, ..program }
 }
 
 /// Adds a container to a pod, which takes its variables.
@@ -122,18 +116,27 @@ fn networks(project: &Project, members: &[&Settings]) -> Networks {
     all
 }
 
+/// The settings of the VM and pair that these members share, with the pod's `program`.
+fn shared_options(program: Program, members: &[&Settings]) -> Options {
+    let mut pod = Options { program, ..Options::default() };
+    for member in members {
+        pod.vm.merge(member.launch.options.vm.clone());
+        pod.pair.merge(member.launch.options.pair.clone());
+    }
+    share_gateway(&mut pod.vm, members);
+    pod
+}
+
 /// A VM has one address, one way out, and one list of name servers.
-fn share_gateway(pod: &mut Program, members: &[&Settings]) {
+fn share_gateway(pod: &mut VmSettings, members: &[&Settings]) {
     let connected = || members.iter().filter(|member| member.launch.card.is_some());
-    let open = connected().find(|member| !member.launch.program.is_internal);
+    let open = connected().find(|member| !member.launch.options.vm.is_internal);
     let resolver = members.iter().find(|member| !member.service.dns.is_empty());
     pod.address = members.iter().find_map(|member| member.service.address.clone());
-    pod.open_ports = members.iter().flat_map(|member| member.launch.program.open_ports.clone()).collect();
-    pod.verifies_outputs = members.iter().any(|member| member.launch.program.verifies_outputs);
     pod.is_internal = open.is_none() && connected().next().is_some();
     pod.name_servers = resolver.map(|member| member.service.dns.clone()).unwrap_or_default();
     for Settings { service: Service { name, dns, .. }, launch, .. } in connected() {
-        if let Some(other) = open.filter(|_| launch.program.is_internal) {
+        if let Some(other) = open.filter(|_| launch.options.vm.is_internal) {
             note!("warning: `{name}` has a way out despite `internal`: that of `{}`, in its VM", other.service.name);
         }
         if let Some(other) = resolver.filter(|other| other.service.dns != *dns) {
@@ -218,9 +221,8 @@ impl<'a> Settings<'a> {
         let first = group_of(project, &members[0].service.name).map(|group| &group.services[0]);
         let first = members.iter().position(|member| Some(&member.service.name) == first).unwrap_or(0);
         let (mut pod, mut image) = (members[first].clone(), Tree::default());
-        let service = pod.launch.program.service.take();
+        let service = pod.launch.options.program.service.take();
         let mut program = Program { is_container: true, sees_clients: true, service, ..Program::default() };
-        share_gateway(&mut program, members);
         for name in BTreeSet::from_iter(containers.iter().flat_map(|(it, _)| &it.shares).map(|share| &share.volume)) {
             let declared = || project.volumes.values().filter(|volume| volume.name == *name);
             let (place, size) = (format!("{VOLUMES}/{name}"), declared().filter_map(|volume| volume.size_bytes).max());
@@ -242,7 +244,7 @@ impl<'a> Settings<'a> {
 
         let networks = networks(project, members);
         pod.launch = Launch {
-            program,
+            options: shared_options(program, members),
             arguments: Vec::new(),
             memory_mib: members.iter().map(|member| member.launch.memory_mib).sum(),
             card: (!networks.is_empty()).then(|| Card::member(Membership::new(&pod.vm, networks))),
@@ -258,7 +260,8 @@ impl<'a> Settings<'a> {
     /// Leaves the memory limits out of a pod if an agent lacks them, or if its VM would boot only to get them.
     pub fn defer_memory_limits(&mut self, stack: &Stack<'_>, is_recreated: bool) -> anyhow::Result<()> {
         let has_limits = |all: &[Container]| all.iter().any(|container| container.memory_limit_mib.is_some());
-        let (view, Launch { program, memory_mib, .. }) = (stack.managed.view()?, &mut self.launch);
+        let (view, Launch { options: Options { program, .. }, memory_mib, .. }) =
+            (stack.managed.view()?, &mut self.launch);
         let old = view.vms.get(&self.vm).and_then(|vm| Some(vm.spec.as_ref()?.is.at_next_boot()));
         let has_same_size = old.as_ref().is_some_and(|old| old.memory_mib == *memory_mib);
         let old = old.and_then(|old| old.guest?.program().ok()).unwrap_or_default().containers;

@@ -39,7 +39,7 @@ impl Settings<'_> {
     /// wants it to boot anew anyway.
     pub async fn keep_behaviour_of_0_4(&mut self, stack: &Stack<'_>, is_recreated: bool) -> anyhow::Result<()> {
         let (mut without, name, view) = (self.clone(), &self.service.name, stack.managed.view()?);
-        let ignored = take_ignored(&mut without.launch.program);
+        let ignored = take_ignored(&mut without.launch.options.program);
         if self.service.memory_bytes.is_none() {
             without.launch.memory_mib = DEFAULT_MIB;
         }
@@ -51,7 +51,7 @@ impl Settings<'_> {
             let has_no_input = spec.guest.is_some_and(|guest| guest.program().is_ok_and(|it| it.has_no_input));
             has_no_input || spec.net.and_then(|card| card.membership()).is_some_and(has_alias)
         });
-        without.launch.program.has_no_input = false;
+        without.launch.options.program.has_no_input = false;
         if let Some(mut membership) = without.launch.card.as_ref().and_then(Card::membership).cloned() {
             let is_written = |name: &String| self.service.networks.values().flatten().any(|written| written == name);
             let is_kept = |name: &String| Some(name) != alias.as_ref() || is_written(name);

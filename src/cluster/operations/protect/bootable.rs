@@ -46,12 +46,13 @@ pub(super) fn check_hosts(view: &View, vm: &str, spec: &Spec, may_wait: bool) ->
 /// Fails if it is certain that the guest of `next` cannot boot. `running` shows what is known to work.
 pub(super) async fn check_guest(view: &View, running: &Spec, next: &Spec) -> anyhow::Result<()> {
     let Some(guest) = &next.guest else { return Ok(()) };
-    let program = guest.program()?;
+    let options = guest.parsed_options()?;
+    let program = &options.program;
     if let Some(old) = &running.guest
         && (&old.name, &old.root, &old.image, &old.arguments)
             == (&guest.name, &guest.root, &guest.image, &guest.arguments)
         && program.kernel.is_none()
-        && finds_program_alike(&old.program()?, &program)
+        && finds_program_alike(&old.program()?, program)
     {
         return Ok(());
     }
@@ -73,7 +74,7 @@ pub(super) async fn check_guest(view: &View, running: &Spec, next: &Spec) -> any
     // The disk's sizes only go into the kernel's command line.
     let sectors = vec![0; next.disk_images()];
     // This is what the host does before the boot. The warnings about its data were given when the image was chosen.
-    program.boot(Root::Image(&root), &guest.arguments, &sectors, Unkept::Accept).map(drop)
+    options.boot(Root::Image(&root), &guest.arguments, &sectors, Unkept::Accept).map(drop)
 }
 
 /// Fails if the file of `--root` has been replaced since `spec` was written. Its hosts would boot the new file.

@@ -119,7 +119,7 @@ impl<'a> Request<'a> {
         };
         Ok(Request {
             root,
-            mounts: by.program.mounts()?,
+            mounts: by.options.program.mounts()?,
             method: by.implied_method(),
             disk: by.disk.as_ref().map(Disk::spelling),
             restart_policy: by.restart.and_then(|(_, policy)| policy),

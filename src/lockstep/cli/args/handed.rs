@@ -2,7 +2,8 @@
 
 use anyhow::Context;
 use lockstep_cluster::launch_settings::Launch;
-use lockstep_hypervisor::host::control::ProcessorSettings;
+use lockstep_hypervisor::host::control::ReplicaSettings;
+use lockstep_hypervisor::host::pair_settings::PairSettings;
 
 /// See the module.
 #[derive(Clone, Debug, clap::Args)]
@@ -16,8 +17,8 @@ pub(in crate::cli) struct HandedArgs {
 }
 
 impl HandedArgs {
-    pub fn processors(&self, verifies_outputs: bool) -> ProcessorSettings {
-        ProcessorSettings { verifies_outputs, may_differ: self.mixed_hosts }
+    pub fn settings(&self, pair: PairSettings) -> ReplicaSettings {
+        ReplicaSettings { pair, has_mixed_hosts: self.mixed_hosts }
     }
 
     /// The launch of the agent, or else that of the options.

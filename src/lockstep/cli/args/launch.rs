@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::ensure;
 use lockstep_cluster::launch_settings::{Card, Disk, Guest, Launch, Network, Processor, Protection, Root};
 use lockstep_cluster::spec::address::Address;
+use lockstep_cluster::spec::options::Options;
 use lockstep_cluster::spec::program::Program;
 use lockstep_hypervisor::units;
 use lockstep_machine::machine::cpu::Cpu;
@@ -143,32 +144,33 @@ pub(in crate::cli) struct LaunchArgs {
 impl LaunchArgs {
     /// What these options ask for. This pulls the IMAGE if need be.
     pub fn launch(&self) -> anyhow::Result<Launch> {
-        let (mut program, root) = self.program_and_root()?;
-        program.is_container |= self.image.image.is_some();
-        let guest = guest(self.guest.as_deref(), root, &self.program.add, &program, &self.arguments)?;
-        self.launch_of(guest, program)
+        let (mut options, root) = self.options_and_root()?;
+        options.program.is_container |= self.image.image.is_some();
+        let guest = guest(self.guest.as_deref(), root, &self.program.add, &options.program, &self.arguments)?;
+        self.launch_of(guest, options)
     }
 
     /// The same for a guest that goes on from a snapshot.
     pub fn launch_of_snapshot(&self) -> anyhow::Result<Launch> {
-        let (program, root) = self.program_and_root()?;
+        let (options, root) = self.options_and_root()?;
         // Its volumes, its address and its root image must be named again, as they were at its boot.
-        let mut fixed = program.clone();
-        (fixed.volumes, fixed.address, fixed.is_container, fixed.host_files_in_root) = Default::default();
+        let mut fixed = options.clone();
+        let Options { program, vm, .. } = &mut fixed;
+        (program.volumes, vm.address, program.is_container, program.host_files_in_root) = Default::default();
         let option = self.program.other_option().or(self.networks.is_member().then_some("network"));
         if let Some(option) = option.or(fixed.first_option()) {
             note!("warning: --{option} has no effect with --from: the snapshot has the program as it runs");
         }
-        self.launch_of(Guest::Booted { root }, program)
+        self.launch_of(Guest::Booted { root }, options)
     }
 
-    fn program_and_root(&self) -> anyhow::Result<(Program, Option<PathBuf>)> {
-        let program = self.program.program()?;
-        Ok((program, self.image.get()?.map(|(_, root)| root).or(self.program.root.clone())))
+    fn options_and_root(&self) -> anyhow::Result<(Options, Option<PathBuf>)> {
+        let options = self.program.options()?;
+        Ok((options, self.image.get()?.map(|(_, root)| root).or(self.program.root.clone())))
     }
 
-    fn launch_of(&self, guest: Guest, program: Program) -> anyhow::Result<Launch> {
-        let mut launch = Launch { program, arguments: self.arguments.clone(), ..Launch::new(guest) };
+    fn launch_of(&self, guest: Guest, options: Options) -> anyhow::Result<Launch> {
+        let mut launch = Launch { options, arguments: self.arguments.clone(), ..Launch::new(guest) };
         launch.processor = processor(self.cpu, self.previous_machine);
         launch.memory_mib = self.memory.unwrap_or(launch.memory_mib);
         launch.disk.clone_from(&self.disk);
@@ -221,7 +223,7 @@ pub(in crate::cli) fn of_devices(
     publish: &PublishArgs,
 ) -> anyhow::Result<Launch> {
     let mut launch = Launch { disk, ..Launch::new(Guest::Booted { root }) };
-    launch.program.address = address;
+    launch.options.vm.address = address;
     launch.connect("", Network { card, ports: publish.publish.clone(), ..Network::default() })?;
     Ok(launch)
 }

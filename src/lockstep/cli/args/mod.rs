@@ -25,4 +25,5 @@ pub mod publish;
 pub mod pull;
 pub mod recording;
 pub mod secrets;
+pub mod settings;
 pub mod solo;

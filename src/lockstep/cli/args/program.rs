@@ -1,12 +1,14 @@
-//! The options of a Linux program or a stock kernel. They fill a [`Program`].
+//! The options of a Linux program or a stock kernel, with those of its VM and pair. They fill [`Options`].
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use lockstep_cluster::spec::address::{Address, OpenPorts};
 use lockstep_cluster::spec::boot::{check_host_name, signal_number};
 use lockstep_cluster::spec::mounts::{Directory, FileAccess, WrittenMount};
-use lockstep_cluster::spec::program::{Program, Sysctl, Ulimit, Variable};
+use lockstep_cluster::spec::options::Options;
+use lockstep_cluster::spec::program::{Sysctl, Ulimit, Variable};
+use lockstep_cluster::spec::vm::VmSettings;
+use lockstep_hypervisor::host::pair_settings::PairSettings;
 use lockstep_hypervisor::units;
 use lockstep_machine::machine::system_calls::CallNames;
 use lockstep_machine::stock::MAX_CPUS;
@@ -14,6 +16,7 @@ use lockstep_machine::stock::MAX_CPUS;
 use super::env_file;
 use super::health::HealthArgs;
 use super::pull::IMAGE;
+use super::settings::SettingArgs;
 
 /// The Linux program in the guest, and its files.
 #[derive(Clone, Debug, clap::Args)]
@@ -97,29 +100,11 @@ pub(in crate::cli) struct ProgramArgs {
     /// A client on the loopback of the computer that accepts it, as with `lockstep forward`, keeps such an address.
     #[arg(long)]
     client_addresses: bool,
-    /// Give the guest an address of its own on the hosts' LAN: `IP[/PREFIX]` or `dhcp`, then optional settings, separated
-    /// by commas. This needs root
-    ///
-    /// All connections through it survive a failover. Only the ports of --publish are open there, and the hosts'
-    /// firewalls do not apply. A port that is bound to this IP is open nowhere else.
-    ///
-    /// `parent=eth1`: the hosts' interface; by default that in the IP's subnet, or that of the default route.
-    ///
-    /// `gw=IP`: the router; by default the host's. `mac=02:…`: the Ethernet address.
-    ///
-    /// `routed`: for clouds and other networks that filter Ethernet addresses. The host that runs the guest is its
-    /// router (`lockstep agent --route-command`).
-    #[arg(long, value_name = "ADDRESS")]
-    address: Option<Address>,
-    /// In a pair: let an output leave only when the backup has reproduced it, as between unequal hosts
-    ///
-    /// This is slower, but no divergence can lose the VM or contradict an output. It implies --any-cpu.
-    #[arg(long)]
-    verify_outputs: bool,
-    /// Ports that are open at that address. Agents of other releases give this.
-    #[arg(long, hide = true)]
-    open_port: Vec<OpenPorts>,
-    /// All ports are open there.
+    #[command(flatten)]
+    vm: SettingArgs<VmSettings>,
+    #[command(flatten)]
+    pair: SettingArgs<PairSettings>,
+    /// All ports are open at --address.
     #[arg(long, hide = true)]
     all_ports: bool,
     /// The owner and the mode of a file of --volume. Agents of other releases give this for Compose.
@@ -140,12 +125,6 @@ pub(in crate::cli) struct ProgramArgs {
     /// One of its `dns_search`.
     #[arg(long, hide = true)]
     search_domain: Vec<String>,
-    /// One of its `dns`.
-    #[arg(long, hide = true)]
-    forward_dns: Vec<std::net::IpAddr>,
-    /// All its networks are `internal`.
-    #[arg(long, hide = true)]
-    internal: bool,
     /// One of its names for `host-gateway`.
     #[arg(long, hide = true)]
     host_gateway: Vec<String>,
@@ -178,13 +157,13 @@ fn cpus(text: &str) -> Result<u8, String> {
 }
 
 impl ProgramArgs {
-    /// The name of a given option that is no setting of a [`Program`] by that name.
+    /// The name of a given option that is no setting of [`Options`] by that name.
     pub fn other_option(&self) -> Option<&'static str> {
         (!self.env_file.is_empty()).then_some("env-file").or((!self.add.is_empty()).then_some("add"))
     }
 
     /// The settings that these options give. This reads the files of `--env-file`, which may be pipes, so call it once.
-    pub fn program(&self) -> anyhow::Result<Program> {
+    pub fn options(&self) -> anyhow::Result<Options> {
         // All fields are named, so that no option can be forgotten here.
         let ProgramArgs {
             root: _,
@@ -216,18 +195,16 @@ impl ProgramArgs {
             no_stdin,
             extra_host,
             search_domain,
-            forward_dns,
-            internal,
             pod,
             pod_started,
-            address,
-            open_port,
+            vm,
+            pair,
             all_ports,
             host_gateway,
             docker_socket,
-            verify_outputs,
         } = self.clone();
-        let mut program = Program::from_options(&Vec::from_iter(pod.iter().map(|setting| format!("--pod={setting}"))))?;
+        let pod = Vec::from_iter(pod.iter().map(|setting| format!("--pod={setting}")));
+        let mut program = Options::parse(&pod)?.program;
         program.env = [env_file::read(&env_file)?, env].concat();
         program.workdir = workdir;
         program.volumes = volume;
@@ -254,15 +231,10 @@ impl ProgramArgs {
         program.has_no_input = no_stdin;
         program.extra_hosts = extra_host;
         program.search_domains = search_domain;
-        program.name_servers = forward_dns;
-        program.is_internal = internal;
         program.started = pod_started;
-        program.address = address;
-        program.open_ports = open_port;
         program.opens_all_ports = all_ports;
         program.host_aliases = host_gateway;
         program.docker_sockets = docker_socket;
-        program.verifies_outputs = verify_outputs;
-        Ok(program)
+        Ok(Options { program, vm: vm.0, pair: pair.0 })
     }
 }

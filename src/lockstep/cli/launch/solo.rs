@@ -88,7 +88,7 @@ impl SoloArgs {
         vm.launch.refuse_for_stock("--keep-last", self.keep.is_given())?;
         vm.launch.check(BootedBy::ThisProcess)?;
         if vm.launch.disk.is_none() {
-            vm.launch.disk = volumes::Local::provide(&vm.launch.program.mounts()?.named)?.map(Disk::of_volumes);
+            vm.launch.disk = volumes::Local::provide(&vm.launch.options.program.mounts()?.named)?.map(Disk::of_volumes);
         }
         if self.docker.detach {
             self.detached = true;

@@ -58,7 +58,7 @@ impl LinuxArgs {
         if has_disk && !guest.is_linux() {
             program.volumes.retain(|volume| !matches!(volume.mount(), Mount::Disk(_)));
         }
-        Ok(Launch { program, arguments: words.into(), ..Launch::new(guest) })
+        Ok(Launch { options: program.into(), arguments: words.into(), ..Launch::new(guest) })
     }
 
     pub(super) fn unkept(&self) -> Unkept {
@@ -73,7 +73,7 @@ impl LinuxArgs {
             Guest::Linux { .. } => boot::Root::ThisHost(&self.add),
             _ => return Ok(None),
         };
-        launch.program.boot(root, words, disk, self.unkept()).map(Some)
+        launch.options.boot(root, words, disk, self.unkept()).map(Some)
     }
 
     pub fn options(&self) -> Vec<String> {
@@ -104,9 +104,9 @@ impl ContainerArgs {
     }
 
     pub fn name_after(&mut self, vm: &str) {
-        let mut launch = Launch { program: self.typed(), ..Launch::new(Guest::Booted { root: None }) };
+        let mut launch = Launch { options: self.typed().into(), ..Launch::new(Guest::Booted { root: None }) };
         launch.name_after(vm);
-        self.hostname = launch.program.hostname;
+        self.hostname = launch.options.program.hostname;
     }
 
     fn typed(&self) -> Program {
