@@ -4,8 +4,6 @@ use lockstep::testbed::store::{Node, Store};
 use lockstep_machine::os::priority::set_realtime_priority;
 use support::eventually;
 
-use crate::nodes;
-
 /// The name and the real-time priority in a thread's `stat`.
 fn priority(stat: &str) -> (String, u32) {
     let (name, fields) = stat.split_once('(').unwrap().1.rsplit_once(") ").unwrap();

@@ -7,8 +7,6 @@ use lockstep::testbed::site::Site;
 use serde_json::Value;
 use support::eventually;
 
-use crate::nodes;
-
 const SERVER: &str = "127.0.0.1:9000";
 const KEY: &str = "archivist";
 const SECRET: &str = "only for this test";

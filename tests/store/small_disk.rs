@@ -7,8 +7,6 @@ use lockstep::testbed::process::{Process, lockstep, run};
 use lockstep::testbed::store::{Node, Store, address};
 use support::eventually;
 
-use crate::nodes;
-
 /// A file system in memory, until this is dropped.
 pub struct SmallDisk(String);
 
