@@ -1,6 +1,7 @@
 #!/bin/sh
 # Has `lockstep` run three clusters, kills all their processes at once, and copies their files to DIRECTORY. These do not
-# depend on the processor. scripts/keep-release runs this as the first process of new mount, network and PID namespaces.
+# depend on the processor. scripts/keep-release runs this as the first process of new mount, network, PID and UTS
+# namespaces.
 #
 #   cluster.sh LOCKSTEP PROGRAM DIRECTORY
 set -eu
@@ -15,6 +16,9 @@ for directory in /etc/lockstep /var/lib/lockstep /home; do
     mount -t tmpfs tmpfs $directory
 done
 export HOME=/home PATH="/run/bin:$PATH"
+# The identities of directories name their computer.
+hostname writer
+[ ! -e /etc/machine-id ] || mount --bind /dev/null /etc/machine-id
 ip link set lo up
 ip link add eth0 up type bridge
 ip address add 10.0.1.1/24 dev eth0
@@ -44,14 +48,21 @@ lockstep protect web --arbiter $arbiter --guest transcript --memory 16 --timeout
 # A registry for the others.
 cd /run/image
 echo 'from the pulled image' >../layer/greeting
-tar -c -f layer.tar -C ../layer .
-printf '{"os":"linux","architecture":"amd64","config":{"Cmd":["/program"]},"rootfs":{"type":"layers","diff_ids":["sha256:%s"]}}' \
-    "$(sha256sum layer.tar | cut -c -64)" >config.json
 echo '[{"Config":"config.json","Layers":["layer.tar"]}]' >manifest.json
-tar -c -f ../image.tar ./*
 echo '{"version":"0.1","storage":{"inmemory":{}},"http":{"addr":"127.0.0.1:5000"}}' >registry.yml
 docker-registry serve registry.yml >/dev/null 2>&1 &
-waits skopeo --insecure-policy copy --dest-tls-verify=false docker-archive:../image.tar docker://127.0.0.1:5000/program:1
+# push NAME: makes an image of /run/layer.
+push() {
+    tar -c -f layer.tar -C ../layer .
+    printf '{"os":"linux","architecture":"amd64","config":{"Cmd":["/program"]},"rootfs":{"type":"layers","diff_ids":["sha256:%s"]}}' \
+        "$(sha256sum layer.tar | cut -c -64)" >config.json
+    tar -c -f ../image.tar layer.tar config.json manifest.json
+    waits skopeo --insecure-policy copy --dest-tls-verify=false docker-archive:../image.tar "docker://127.0.0.1:5000/$1"
+}
+push program:1
+# With so large a program, Compose rewrites the image.
+truncate -s 32M ../layer/program
+push large:1
 rm -rf /home/.[!.]*
 
 # Compose makes the second one for a user of a lone machine, who also has a network of `run`.
@@ -107,6 +118,7 @@ echo 'from the directory' >data/marks
     waits sh -c 'lockstep compose logs writer | grep booted'
     waits sh -c 'lockstep compose logs reader | grep pulled'
     lockstep compose ps --format json >services.json
+    lockstep compose backup /run/stored/pod-backup
 )
 
 # The third has a roster and one host, with a pulled image, a named volume, a network, and a VM's output.
@@ -118,8 +130,28 @@ lockstep protect db --backups 0 --restart always -m 272 --cpu x86-64 -v data:/da
     --hostname kept -p 7000:7000 --network lan --network-alias sql 127.0.0.1:5000/program:1
 waits sh -c 'lockstep logs db | grep booted'
 lockstep logs --timestamps db >~/timestamps.txt
+
+# Its project has an address on the LAN, a rewritten image, labels and a time to stop.
+cd ~
+cat >compose.yaml <<'END'
+name: home
+services:
+  broker:
+    image: 127.0.0.1:5000/large:1
+    restart: always
+    mem_limit: 272m
+    stdin_open: true
+    ports: ["1883:1883"]
+    labels: {kept: label}
+    stop_grace_period: 7s
+    x-lockstep: {cpu: x86-64, backups: 0, address: "10.0.1.50,mac=02:00:00:00:00:50"}
+END
+lockstep compose up -d
+waits sh -c 'lockstep compose logs | grep pulled'
+lockstep compose ps --format json >services.json
 lockstep network list --json >~/networks.json
 
+cd /
 kill -STOP -1
 kill -KILL -1
 wait

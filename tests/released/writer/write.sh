@@ -46,6 +46,55 @@ stop() {
     wait "$running" || true
 }
 
+# Portable guests. With the baseline's instruction sets, they replay on every host.
+if lockstep primary --help | grep -q -e --verify-outputs; then
+    # Only a large program is rewritten for its image.
+    mkdir /tmp/large
+    cp "$(command -v program)" /tmp/large/
+    truncate -s 256K /tmp/large/program
+    echo 'from the rewritten image' >/tmp/large/greeting
+    lockstep image make --rewrite rewritten.img /tmp/large
+    guest portable record --detached --log portable.log --digest-interval 200 --cpu x86-64 --memory 272 \
+        --root rewritten.img -- /program
+    waits shows 'from the rewritten image'
+    types one
+    waits shows '1 one'
+    lockstep snapshot $control portable.snapshot
+    stop
+
+    # A machine log with a cut. The backup diverges, because its copy of the root image changes, and takes over. Without
+    # its TMPDIR it makes no snapshot, so a restore meets the cut.
+    mkdir cut-catalogue /tmp/scratch
+    cp rewritten.img /tmp/changing.img
+    export LOCKSTEP_ARBITER=/stored/cut-catalogue
+    start cut-node store --id 1 --listen 127.0.0.1:7723 --data cut-node --snapshot-every 0
+    node=$!
+    waits grep -r 127.0.0.1:7723 cut-catalogue/store
+    guest cut primary --name cut --host alpha --verify-outputs --log-quorum 1/1 --timeout 10000 --cpu x86-64 \
+        --memory 272 --root rewritten.img -- /program
+    TMPDIR=/tmp/scratch lockstep backup --name cut --host beta --primary 127.0.0.1:7700 --control 127.0.0.1:0 \
+        --channel 127.0.0.1:0 --root /tmp/changing.img >/tmp/successor.said 2>&1 &
+    backup=$!
+    waits shows 'from the rewritten image'
+    types one
+    waits shows '1 one'
+    rm -r /tmp/scratch
+    at=$(strings -t d rewritten.img | awk '/from the rewritten image/ { print $1 }')
+    printf FROM | dd of=/tmp/changing.img bs=1 seek="$at" conv=notrunc 2>/dev/null
+    # Without the register, the primary cannot win alone.
+    mv cut-catalogue/cut.1 /tmp/register
+    echo '?' | lockstep console --eof-quit $control >/dev/null 2>&1 &
+    typist=$!
+    waits grep 'diverged at entry' /tmp/successor.said
+    kill -KILL "$running"
+    kill -KILL "$typist" 2>/dev/null || true
+    mv /tmp/register cut-catalogue/cut.1
+    waits grep 'cut the log' /tmp/successor.said
+    waits grep 'no new snapshot' /tmp/successor.said
+    crash "$backup" "$node"
+    unset LOCKSTEP_ARBITER
+fi
+
 # Keyboard input, an operator's commands, and snapshots between the entries.
 guest transcript record --detached --log transcript.log --digest-interval 200 --snapshot-every 8 --memory 16 \
     --guest transcript
