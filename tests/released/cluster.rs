@@ -1,6 +1,9 @@
 //! The files of a whole cluster open: its keys and roster, its arbiter's records, a named volume, a network, a VM's
-//! output, and a pulled image. So do those of Compose on a lone machine.
+//! output, an address on the LAN, and a pulled image. So do those of Compose on a lone machine.
 
+use lockstep::cluster::view::Condition;
+use lockstep::testbed::agents::Agents;
+use lockstep::testbed::site::Site;
 use serde_json::Value;
 use support::computers::{Computers, Layout};
 use support::eventually;
@@ -19,6 +22,40 @@ fn covers(now: &str, released: &str) -> bool {
     let all =
         |text| Value::from_iter(serde_json::Deserializer::from_str(text).into_iter::<Value>().map(Result::unwrap));
     has(&all(now), &all(released))
+}
+
+#[test]
+fn a_cluster_starts_again_from_the_records_of_its_arbiter_and_its_agents() {
+    const ARBITER: &str = "zk://127.0.0.1:2181";
+    // The records have addresses, which are free in this network namespace.
+    let site = Site::new(0, 0).unwrap();
+    for release in RELEASES {
+        let stored = release.unpack(Some(site.client()));
+        let _arbiter = stored.start("arbiter --id 1 --peers 1=127.0.0.1:2888 --client 127.0.0.1:2181 --data arbiter");
+        let cluster = Agents::follow(ARBITER, stored.namespace.clone()).unwrap();
+        let view = cluster.sees("the records", |view| view.vms.contains_key("web").then(|| view.clone())).unwrap();
+        assert_eq!(view.unreadable, []);
+        let vm = &view.vms["web"];
+        let (spec, placement) = (&vm.spec.as_ref().unwrap().is, &vm.placement.as_ref().unwrap().is);
+        let guest = spec.guest.as_ref().unwrap();
+        assert_eq!((guest.name.as_str(), &guest.arguments[..]), ("transcript", &["hz=50".to_owned()][..]));
+        assert_eq!((spec.memory_mib, spec.timeout_ms, spec.require["rack"].as_str()), (16, 5000, "7"));
+        assert_eq!((placement.primary.as_deref(), placement.backup.as_deref()), (Some("alpha"), Some("beta")));
+        assert_eq!(vm.register.as_ref().unwrap().host_name, "alpha");
+
+        // `--restart` boots the VM only if its agents' own records say that its processes are gone.
+        let agents = ["alpha", "beta"].map(|host| {
+            let options = "--address 127.0.0.1 --capacity 256 --label rack=7";
+            stored.start(&format!("agent --arbiter {ARBITER} --host {host} {options} --data @/agent-{host}"))
+        });
+        let protected = cluster.sees("the VM is protected again", |view| {
+            let again = view.vms.get("web")?;
+            (again.generation() > vm.generation() && again.condition() == Condition::Protected).then_some(())
+        });
+        protected.unwrap_or_else(|error| panic!("{error:#}\n{:#?}", agents.each_ref().map(|agent| agent.said())));
+        drop(agents);
+        stored.run(&format!("stop web --arbiter {ARBITER}"));
+    }
 }
 
 #[test]
@@ -44,6 +81,14 @@ fn a_project_of_a_lone_machine_starts_again_and_is_unchanged() {
 
         let member = run("lockstep run --name solo --network home --pull never -m 272 127.0.0.1:5000/program:1");
         assert!(member.contains("from the pulled image"), "{member}");
+        if release.is_at_least("0.6") {
+            // Only the volume's identity has these facts. The project's own `up` would write it anew.
+            let other = "services: {other: {image: nginx, volumes: [./data:/data]}}";
+            run(&format!("mkdir -p other/pod/data; echo '{other}' >other/pod/compose.yaml"));
+            let refusal = run("cd other/pod; ! lockstep compose backup saved");
+            let identity = "keeps /run/stored/user/pod/data of another computer for the project `pod` (reader, writer)";
+            assert!(refusal.contains(identity), "{refusal}");
+        }
         if release.is_at_least("0.5") {
             services_share_their_vm_and_the_volume_of_their_directory(|command| run(&format!("cd pod; {command}")));
         }
@@ -100,5 +145,27 @@ fn a_cluster_starts_again_from_the_files_of_its_host() {
         let run = computers.run("a", "lockstep run --pull never -m 272 127.0.0.1:5000/program:1");
         assert!(run.contains("from the pulled image"), "{run}");
         assert!(computers.run("a", "lockstep cluster token").contains("lockstep cluster join 10.0.1.1 "));
+        if release.is_at_least("0.6") {
+            a_service_keeps_its_address_and_its_rewritten_image(&computers);
+        }
+        if release.number == "0.5" {
+            // That release's unit, which is not in the archive, gave a shutdown no time.
+            let unit = "/etc/systemd/system/lockstep-cluster.service";
+            computers.run("a", &format!("sed -i /TimeoutStopSec/d {unit}; systemctl restart lockstep-cluster"));
+            computers.prints("a", &format!("cat {unit}.d/*"), "TimeoutStopSec=");
+        }
     }
+}
+
+fn a_service_keeps_its_address_and_its_rewritten_image(computers: &Computers) {
+    let compose = |words: &str| format!("cd; lockstep compose {words} 2>/dev/null");
+    computers.prints("a", &compose("logs --no-log-prefix"), &"from the pulled image\n".repeat(2));
+    let services = computers.run("a", "cat ~/services.json");
+    eventually("it is listed as before", || {
+        covers(&computers.run("a", &compose("ps --format json")), &services).then_some(())
+    });
+    computers
+        .on_router("busybox ping -c 1 10.0.1.50 >/dev/null; ip neighbour show 10.0.1.50 | grep -q 02:00:00:00:00:50");
+    let said = computers.run("a", &compose("up -d"));
+    assert!(said.contains("home-broker: nothing changes"), "{said}");
 }

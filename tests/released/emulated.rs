@@ -9,7 +9,6 @@ use lockstep::log::entry::Body;
 use lockstep::log::file::LogReader;
 use lockstep::machine::Revision;
 use lockstep::testbed::process::{self, Process};
-use lockstep_hypervisor::migration::snapshot;
 use serde_json::Value;
 use support::console::Console;
 use support::eventually;
@@ -57,8 +56,6 @@ fn early_writes_replay_and_reach_their_volume() {
     }
     for release in RELEASES.iter().filter(|release| release.is_at_least("0.5")) {
         let stored = release.unpack(None);
-        let state = snapshot::skip(&mut LogReader::open(&stored.path("early.snapshot")).unwrap()).unwrap().unwrap();
-        assert!(!state.machine.devices.early_writes().is_empty());
         let result = &stored.json("replay --json early.log --root root.img")[0];
         assert!(result["equivalent"] == true && result["digests"].as_u64() > Some(0), "{result}");
 

@@ -2,14 +2,18 @@
 //!
 //! `COMMIT.tar.xz` has the files that a release wrote, `interface.txt` the interfaces of all releases, and `api.rs` the
 //! public Rust items of those from 0.3 on. `scripts/keep-release` adds a release; `writer` says what its files contain.
+//!
+//! `cluster` and `interface` need root and packages, and `emulated` needs QEMU. The others need only tar and xz.
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
 #[rustfmt::skip]
 mod api;
+mod backup;
 mod cluster;
 mod emulated;
 mod guests;
 mod interface;
+mod portable;
 mod records;
 mod stored;
 mod versions;

@@ -1,5 +1,6 @@
 //! The files of each release, and commands that run among them.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -25,13 +26,20 @@ pub struct Release {
 }
 
 /// All releases, the oldest first.
-pub const RELEASES: [Release; 5] = [
+pub const RELEASES: [Release; 6] = [
     Release { number: "0.1", revision: Revision::V3, has_store: false, has_roster: false, has_compose: false },
     Release { number: "0.2", revision: Revision::V4, has_store: true, has_roster: false, has_compose: false },
     Release { number: "0.3", revision: Revision::V5, has_store: true, has_roster: true, has_compose: false },
     Release { number: "0.4", revision: Revision::V5, has_store: true, has_roster: true, has_compose: true },
     Release { number: "0.5", revision: Revision::V5, has_store: true, has_roster: true, has_compose: true },
+    Release { number: "0.6", revision: Revision::V6, has_store: true, has_roster: true, has_compose: true },
 ];
+
+/// The files of the release with this number, and of each later one.
+pub fn stored_since(number: &str) -> impl Iterator<Item = Stored> {
+    assert!(table().any(|row| row.0 == number), "there is no release {number}");
+    RELEASES.into_iter().filter(move |release| release.is_at_least(number)).map(|release| release.unpack(None))
+}
 
 /// The numbers and commits of the releases.
 fn table() -> impl Iterator<Item = (&'static str, &'static str)> {
@@ -84,9 +92,9 @@ impl Stored {
         Stored { arbiter: Some(self.path(name)), ..self }
     }
 
-    /// Starts `lockstep` in their directory. `@` in the words stands for that directory.
+    /// Starts `lockstep` in their directory. `@/` in the words stands for that directory.
     pub fn start(&self, words: &str) -> Process {
-        let words = words.replace("@", self.directory.path().to_str().unwrap());
+        let words = words.replace("@/", &format!("{}/", self.directory.path().display()));
         let mut command = Command::new(process::program());
         command.args(words.split_whitespace()).current_dir(self.directory.path());
         // Not the keys of the test bed or of the user, nor the images that this host knows.
@@ -94,6 +102,18 @@ impl Stored {
         command.envs(std::env::var_os("LOCKSTEP_BACKEND").map(|name| ("LOCKSTEP_BACKEND", name)));
         command.envs(self.arbiter.iter().map(|path| ("LOCKSTEP_ARBITER", path)));
         Process::start(&format!("lockstep {words}"), command, self.namespace.as_ref()).unwrap()
+    }
+
+    /// Starts a storage node on free ports, and waits until the catalogue has them instead of the stored ones.
+    pub fn start_node(&self, data: &str) -> Process {
+        let node =
+            self.start(&format!("store --listen 127.0.0.1:0 --nbd 127.0.0.1:0 --data {data} --snapshot-every 0"));
+        let address = node.address("NBD at").unwrap();
+        support::eventually("the catalogue has the node's address", || {
+            let files = fs::read_dir(self.arbiter.as_ref().expect("an arbiter").join("store")).unwrap().flatten();
+            files.flat_map(|file| fs::read(file.path())).find(|it| String::from_utf8_lossy(it).contains(&address))
+        });
+        node
     }
 
     /// The output of a command that must succeed.
