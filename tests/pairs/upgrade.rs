@@ -20,7 +20,6 @@ use nix::sys::signal::{Signal, kill};
 use support::console::Console;
 use support::linux::{postgres_image_by, postgres_program};
 use support::net::tellers::{Tellers, audit, database};
-use support::pair::turn;
 use support::{Random, count_from, eventually, seed};
 
 use crate::matrix::cluster::{Cluster, VM, install, machines, protect};
@@ -119,7 +118,6 @@ fn file_of(path: impl AsRef<Path>) -> (u64, u64) {
 
 #[test]
 fn a_cluster_is_upgraded_under_load() {
-    let _turn = turn();
     let old = released();
     let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
     let (cluster, image) = (Cluster::without_vm(&old, true), PathBuf::from(database(files.path())));
@@ -202,7 +200,6 @@ fn a_cluster_is_upgraded_under_load() {
 /// emulated AMD-V has nested paging, so no recording in `tests/released` can show a difference.
 #[test]
 fn a_recording_of_a_linux_guest_that_was_reset_replays() {
-    let _turn = turn();
     let (old, files) = (released(), tempfile::tempdir().expect("a temporary directory"));
     let (log, root) = (files.path().join("reset.log").display().to_string(), postgres_image_by(&old));
     let start =

@@ -7,7 +7,6 @@ use lockstep::testbed::process::program;
 use serde_json::{Value, json};
 use support::computers::Computers;
 use support::net::tellers::{Tellers, audit};
-use support::pair::turn;
 use support::readme::{self, HOSTS, PAUSE};
 use support::registry::{Image, Registry};
 use support::{Random, eventually, seed};
@@ -55,7 +54,6 @@ fn has_healed(computers: &Computers) -> bool {
 
 #[test]
 fn the_readmes_cluster_is_upgraded_under_load() {
-    let _turn = turn();
     let mut computers = readme::cluster(&super::released(), "");
     start_project(&mut computers);
     let version = computers.run("you", "lockstep --version");

@@ -6,12 +6,11 @@ use lockstep::testbed::pair::{Host, words};
 use lockstep::testbed::process::{Process, lockstep, lockstep_at};
 use lockstep::testbed::store::Store;
 use support::console::reports;
-use support::pair::{Setup, turn};
+use support::pair::Setup;
 use support::{scratch, seed};
 
 #[test]
 fn a_backup_of_the_previous_release_takes_over_a_guest_that_was_ahead_of_its_volume() {
-    let _turn = turn();
     let store = Store::start(None, tempfile::tempdir_in(scratch()).unwrap(), "16M").unwrap();
     let log = store.files.path().join("run.lslog").display().to_string();
     // It ends at the first read that finds other data.

@@ -29,6 +29,7 @@ fn machines_replay_and_continue() {
     for release in RELEASES {
         let stored = release.unpack(None);
         logs_replay(&stored);
+        runs_without_kvm(&stored);
         a_replay_starts_and_ends_in_the_middle(&stored);
         a_recording_continues_a_snapshot(&stored);
         a_server_keeps_its_data(&stored);
@@ -39,21 +40,10 @@ fn machines_replay_and_continue() {
             keys_connect_and_their_authority_issues_more(&stored);
         }
     }
+    early_writes_replay_and_reach_their_volume();
 }
 
-#[test]
-fn the_back_end_process_replays_or_says_why_not() {
-    if std::env::var_os(INSIDE).is_none() {
-        return start_emulated("emulated::the_back_end_process_replays_or_says_why_not");
-    }
-    RELEASES.iter().for_each(|release| runs_without_kvm(&release.unpack(None)));
-}
-
-#[test]
 fn early_writes_replay_and_reach_their_volume() {
-    if std::env::var_os(INSIDE).is_none() {
-        return start_emulated("emulated::early_writes_replay_and_reach_their_volume");
-    }
     for release in RELEASES.iter().filter(|release| release.is_at_least("0.5")) {
         let stored = release.unpack(None);
         let result = &stored.json("replay --json early.log --root root.img")[0];
