@@ -37,6 +37,7 @@ pub fn target_directory() -> PathBuf {
 
 pub struct Package {
     pub workspace: Workspace,
+    name: String,
     pub directory: PathBuf,
     /// The directories of the packages in this tree that it uses.
     pub dependencies: Vec<PathBuf>,
@@ -92,6 +93,7 @@ impl Package {
         let products = items(package, "targets").filter(|it| it["kind"][0] != "test");
         Package {
             workspace,
+            name: text(package, "name").into(),
             directory: parent(text(package, "manifest_path")),
             dependencies: dependencies(false),
             dev_dependencies: dependencies(true),
@@ -119,13 +121,20 @@ pub fn packages() -> anyhow::Result<Vec<Package>> {
 }
 
 /// Builds programs of one workspace. Returns the executable for each root module.
-pub fn build(workspace: Workspace, programs: &[&Program]) -> anyhow::Result<BTreeMap<PathBuf, PathBuf>> {
+pub fn build(
+    workspace: Workspace,
+    packages: &[Package],
+    programs: &[&Program],
+) -> anyhow::Result<BTreeMap<PathBuf, PathBuf>> {
     let mut options = Vec::from_iter(programs.iter().map(|program| program.option.as_str()));
     options.sort_unstable();
     options.dedup();
     let mut cargo = workspace.cargo("test");
     // With fewer packages, the dependencies would get other features, and be compiled again.
     cargo.args(["--workspace", "--no-run", "--message-format=json-render-diagnostics"]).args(options);
+    // `--lib` overrides `test = false`, and the guest's runtime cannot be linked with tests.
+    let untested = packages.iter().filter(|it| it.workspace == workspace && it.programs.is_empty());
+    cargo.args(untested.flat_map(|it| ["--exclude", &it.name]));
     let messages = output(&mut cargo)?;
     let messages = messages.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     let built = messages.filter(|it| it["profile"]["test"] == true && it["executable"].is_string());

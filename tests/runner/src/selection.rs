@@ -90,7 +90,8 @@ impl Selection {
             if needed.is_empty() {
                 continue;
             }
-            let executables = cargo::build(workspace, &Vec::from_iter(needed.iter().map(|(_, program)| *program)))?;
+            let executables =
+                cargo::build(workspace, packages, &Vec::from_iter(needed.iter().map(|(_, program)| *program)))?;
             for (package, program) in needed {
                 let executable = &executables[&program.source];
                 for (own_name, is_ignored) in cargo::list(executable)? {

@@ -96,6 +96,14 @@ fn what_is_left_out_is_named_and_not_built() {
 }
 
 #[test]
+fn a_package_without_tests_is_not_built_for_them() {
+    let project = Project::new("unit * basic");
+    project.write("low/Cargo.toml", "package.name = 'low'\nlib.test = false");
+    project.write("low/src/lib.rs", "#[cfg(test)] compile_error!(\"it has no tests\");");
+    assert_eq!(project.passed("basic"), "guest::own root::own");
+}
+
+#[test]
 fn failures_stop_nothing_and_are_named_at_the_end() {
     let project = Project::new("one * basic\none renamed long\nscripts s basic $ false; true");
     let tests = "#[test] fn a() { panic!(\"why\") } #[test] fn b() { std::process::abort() } #[test] fn c() {}";
