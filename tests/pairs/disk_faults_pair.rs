@@ -63,7 +63,8 @@ fn guest_and_backup_agree_on_every_error_of_the_primarys_disk() {
         }
         pair.joins(None, "");
         pair.goes_on(200);
-        pair.stops();
+        // A disk counts as full from an injected ENOSPC until its next flush.
+        if whole { pair.stops_on_failing_storage() } else { pair.stops() }
     }
 }
 

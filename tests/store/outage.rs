@@ -88,7 +88,7 @@ fn a_guest_waits_for_its_nodes_and_can_be_switched_and_stopped_meanwhile() {
     pair.goes_on(400);
 
     kill_nodes(&mut store);
-    pair.stops_without_storage();
+    pair.stops_on_failing_storage();
 }
 
 #[test]

@@ -319,9 +319,9 @@ impl DiskPair {
         self.ends();
     }
 
-    /// The same while its storage is gone. The command fails if the guest had writes that were not stable yet.
+    /// The same while its storage is gone or full. The command fails if the guest had writes that were not stable yet.
     #[track_caller]
-    pub fn stops_without_storage(&mut self) {
+    pub fn stops_on_failing_storage(&mut self) {
         let output = self.pair.lockstep(self.live, &["stop", &self.pair.consoles[self.live]]);
         let names_loss = String::from_utf8_lossy(&output.stderr).contains("writes were lost");
         assert_eq!(output.status.success(), !names_loss, "{output:?}");
