@@ -37,7 +37,7 @@ pub fn target_directory() -> PathBuf {
 
 pub struct Package {
     pub workspace: Workspace,
-    name: String,
+    pub name: String,
     pub directory: PathBuf,
     /// The directories of the packages in this tree that it uses.
     pub dependencies: Vec<PathBuf>,

@@ -138,7 +138,8 @@ fn may_match(row: &Row, program: &Program) -> bool {
 /// Runs one test as cargo would. Its output is not captured, so a test that is killed has some.
 fn command(executable: &Path, test: &str, package: &Package) -> Command {
     let mut command = Command::new(executable);
-    command.args(["--exact", "--nocapture", test]).current_dir(&package.directory).env("RUST_TEST_THREADS", "1");
+    command.args(["--exact", "--nocapture", test]).current_dir(&package.directory);
+    command.env("CARGO_PKG_NAME", &package.name).env("RUST_TEST_THREADS", "1");
     command
 }
 

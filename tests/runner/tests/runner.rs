@@ -148,14 +148,14 @@ fn groups_slots_and_orders_keep_tests_apart() {
 #[test]
 fn a_change_selects_the_tests_that_it_can_affect() {
     let project = Project::new("one a docs\nscripts s $ true");
-    project.write("tests/two.rs", "#[test] fn e() { let _ = include_str!(\"../docs/included.md\"); }");
-    project.write("docs/included.md", "");
+    project.write("tests/two.rs", "#[test] fn e() { let _ = include_str!(\"../included.md\"); }");
+    project.write("included.md", "");
     project.write(".gitignore", "target");
     project.shell("git init -q; git add .; git -c user.name=test -c user.email=test@localhost commit -qm Start");
     assert_eq!(project.passed("all --since HEAD"), "");
     for (file, tests) in [
         ("README.md", "a"),
-        ("docs/included.md", "a e"),
+        ("included.md", "a e"),
         ("tests/two.rs", "e"),
         ("src/lib.rs", "a b c d e root::own s"),
         ("low/src/lib.rs", "a b c d e low::own root::own s"),

@@ -256,6 +256,9 @@ mod tests {
             let _ = tree(&mut &changed[..], b"top".into(), inside.path(), false);
             let _ = super::super::archive::from_tree(&mut &changed[..], b"top".into(), io::sink());
             assert_eq!(directory.path().read_dir().unwrap().count(), 1);
+            // Only root can remove what a read-only directory holds.
+            let chmod = std::process::Command::new("chmod").args(["-R", "u+rwx"]).arg(inside.path()).status();
+            assert!(chmod.unwrap().success());
         }
     }
 
