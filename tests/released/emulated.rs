@@ -85,7 +85,7 @@ fn start_emulated(test: &str) {
         .args(["ip", "tar", "xz"].map(on_path))
         .args(RELEASES.map(|release| release.archive()))
         // Its clock stands still while other tests have the processors, but this limit does not.
-        .env("EMULATE_LIMIT", "2300")
+        .env("EMULATE_LIMIT", "3600")
         // For `iretq` at ring 3, QEMU 7.2 reads the stack as ring 0 does, which SMAP forbids in a stub.
         .env("EMULATE_OPTIONS", "clearcpuid=smap")
         .output()
