@@ -216,8 +216,7 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitC
         note!("{error:#}");
         ExitCode::from(USAGE)
     })?;
-    let matches =
-        args::own_cluster::with_default_arbiter(help::grouped(Cli::command())).try_get_matches_from(&arguments);
+    let matches = args::own_cluster::with_default_arbiter(help::grouped(program)).try_get_matches_from(&arguments);
     matches.and_then(|matches| Cli::from_arg_matches(&matches)).map_err(|error| {
         if !error.use_stderr() {
             return match error.print() {
@@ -228,7 +227,8 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitC
                 _ => ExitCode::SUCCESS,
             };
         }
-        let misplaced = backup::misplaced(&Cli::command(), &arguments, &error);
+        let program = Cli::command();
+        let misplaced = backup::misplaced(&program, &arguments, &error);
         let misplaced = misplaced.or_else(|| docker_habits::refusal(&program, &arguments, &error));
         let misplaced = misplaced.or_else(|| docker_habits::other_command(&program, &arguments, &error));
         let message = misplaced.unwrap_or_else(|| in_one_line(&error.render().to_string()));

@@ -14,6 +14,9 @@ const MAX_BYTES: u64 = 1 << 20;
 /// Adds the options of the file that `--config` names, if it is given. Options on the command line or in the
 /// environment take precedence.
 pub fn expand(command: &clap::Command, mut arguments: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
+    if !arguments.iter().any(|argument| argument.as_encoded_bytes().starts_with(b"--config")) {
+        return Ok(arguments);
+    }
     // Invalid arguments are reported later, when they are parsed again.
     let Ok(matches) = command.clone().ignore_errors(true).try_get_matches_from(&arguments) else {
         return Ok(arguments);
