@@ -124,6 +124,7 @@ fn explain(reason: Reason) -> &'static str {
         Reason::Tier(Tier::Long) => "they are too long for every commit (`scripts/test --long`)",
         Reason::Ignored => "they are campaigns (`scripts/campaign`)",
         Reason::NoKvm => "they need KVM",
+        Reason::NoXz => "there is no xz",
         Reason::NoConda => "there is no micromamba to install MinIO and Docker Compose",
     }
 }

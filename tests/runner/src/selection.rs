@@ -27,6 +27,7 @@ pub enum Reason {
     Ignored,
     NoKvm,
     NoConda,
+    NoXz,
 }
 
 pub struct Test {
@@ -58,7 +59,8 @@ impl Selection {
             _ if !is_selected => Some(Reason::Tier(tier)),
             Some(Need::Kvm) if std::env::var("LOCKSTEP_BACKEND").is_ok_and(|it| it == "process") => Some(Reason::NoKvm),
             Some(Need::Conda) if !is_installed("micromamba") => Some(Reason::NoConda),
-            Some(Need::Kvm | Need::Conda) | None => None,
+            Some(Need::Xz) if !is_installed("xz") => Some(Reason::NoXz),
+            Some(Need::Kvm | Need::Conda | Need::Xz) | None => None,
         }
     }
 

@@ -16,11 +16,12 @@ pub enum Tier {
     Long,
 }
 
-/// What a test needs that `scripts/install-test-tools` cannot always provide.
+/// What a test needs that its tier does not guarantee.
 #[derive(Clone, Copy)]
 pub enum Need {
     Kvm,
     Conda,
+    Xz,
 }
 
 /// The table's header explains these.
@@ -48,6 +49,7 @@ impl Properties {
             ("quick", "") => self.is_quick = true,
             ("kvm", "") => self.need = Some(Need::Kvm),
             ("conda", "") => self.need = Some(Need::Conda),
+            ("xz", "") => self.need = Some(Need::Xz),
             ("idle", "") => self.is_idle = true,
             ("first", "") => self.is_first = true,
             ("docs", "") => self.reads_docs = true,
