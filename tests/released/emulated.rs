@@ -87,7 +87,8 @@ fn start_emulated(test: &str) {
         // Its clock stands still while other tests have the processors, but this limit does not.
         .env("EMULATE_LIMIT", "3600")
         // For `iretq` at ring 3, QEMU 7.2 reads the stack as ring 0 does, which SMAP forbids in a stub.
-        .env("EMULATE_OPTIONS", "clearcpuid=smap")
+        // It keeps translated code by its address, so with random addresses it translates a program at each start.
+        .env("EMULATE_OPTIONS", "clearcpuid=smap norandmaps")
         .output()
         .unwrap();
     // Indented, so that nobody counts the inner test's result.
