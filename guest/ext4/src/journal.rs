@@ -11,7 +11,7 @@
 
 use crate::bytes::{be32, crc32c, le32, put_be32};
 use crate::error::{Error, Result, corrupt};
-use crate::store::{REQUEST_BYTES, Store};
+use crate::store::{MIN_BLOCKS, REQUEST_BYTES, Store};
 use crate::{Device, FileSystem};
 use alloc::vec;
 use alloc::vec::Vec;
@@ -358,8 +358,8 @@ impl<D: Device> FileSystem<D> {
                 self.freed.clear();
                 // The next transaction must fit: its blocks, descriptors and revoked numbers.
                 let room = (journal.length - journal.head) as usize;
-                self.needs_checkpoint =
-                    room < 2 * journal.transaction_blocks() || self.store.logged.len() > LOGGED_BLOCKS;
+                let max_logged = if self.store.was_memory_short { MIN_BLOCKS } else { LOGGED_BLOCKS };
+                self.needs_checkpoint = room < 2 * journal.transaction_blocks() || self.store.logged.len() > max_logged;
             }
             if self.needs_checkpoint {
                 self.store.checkpoint()?;
@@ -388,7 +388,8 @@ impl<D: Device> FileSystem<D> {
         let most = self.journal.as_ref().map_or(usize::MAX, Journal::transaction_blocks);
         // Revoked numbers need little room: at least 100 fit in a block.
         let used = self.store.changed.len() + self.store.revoked.len() / 64;
-        if used + OPERATION_BLOCKS > most || self.waits_for_space { self.commit() } else { Ok(()) }
+        let is_full = used + OPERATION_BLOCKS > most || self.store.was_memory_short && used > MIN_BLOCKS;
+        if is_full || self.waits_for_space { self.commit() } else { Ok(()) }
     }
 
     /// Commits, writes all blocks to their final locations, and marks the file system as clean. Later operations fail

@@ -80,6 +80,11 @@ pub trait Device {
     }
     /// Makes all earlier writes durable.
     fn flush(&mut self) -> core::result::Result<(), DeviceError>;
+    /// Whether the file system should keep as few blocks in memory as it can.
+    #[doc(hidden)]
+    fn is_memory_short(&self) -> bool {
+        false
+    }
     /// The size in bytes.
     fn bytes(&self) -> u64;
     /// Whether the last request was a write for which the storage behind the device had no space. It can be repeated.
@@ -188,6 +193,12 @@ impl<D: Device> FileSystem<D> {
         self.time = time;
     }
 
+    /// Frees the clean blocks that were not used since the last call.
+    #[doc(hidden)]
+    pub fn shrink_cache(&mut self) {
+        self.store.evict();
+    }
+
     /// Executes an atomic operation.
     ///
     /// Blocks that the running transaction has freed can be reused only after a commit. So if there are no other free
@@ -201,6 +212,10 @@ impl<D: Device> FileSystem<D> {
         }
         self.store.sweep();
         self.make_room()?;
+        let work = |system: &mut Self| {
+            system.store.begin();
+            work(system)
+        };
         let mut result = work(self);
         if matches!(result, Err(Error::NoSpace)) && !self.freed.is_empty() {
             self.store.undo();

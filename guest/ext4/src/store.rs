@@ -3,8 +3,11 @@
 //! A block is *clean* (as on the device), *logged* (its newest committed state is only in the journal, and not in its
 //! final location) or *changed* (by the running transaction). Blocks that are not clean stay in memory.
 
+use lockstep_heap::for_cache;
+
 use crate::error::Result;
 use crate::{Device, DeviceError};
+use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec;
@@ -12,11 +15,14 @@ use alloc::vec::Vec;
 
 /// Maximum number of clean blocks in the cache.
 const CACHED_BLOCKS: usize = 4096;
+/// While memory is short, the maximum number of clean, of logged and of changed blocks.
+pub(crate) const MIN_BLOCKS: usize = 64;
 /// Maximum size of a request to the device, in bytes.
 pub(crate) const REQUEST_BYTES: usize = 256 << 10;
 
-/// The contents of a block. Later changes of the block do not affect them.
-pub(crate) type Block = Arc<[u8]>;
+/// The contents of a block. Later changes of the block do not affect them. With the reference counts in the same
+/// allocation, they would take two pages.
+pub(crate) type Block = Arc<Box<[u8]>>;
 
 #[derive(Clone, Debug)]
 struct Entry {
@@ -57,6 +63,10 @@ pub(crate) struct Store<D> {
     pub(crate) withheld: Option<Vec<u8>>,
     before: BTreeMap<u64, Before>,
     newly_revoked: Vec<u64>,
+    /// Whether an operation is running. The blocks that it has checked must stay until it has changed them.
+    in_operation: bool,
+    /// Whether memory was short at the end of the last operation.
+    pub(crate) was_memory_short: bool,
 }
 
 impl<D: Device> Store<D> {
@@ -72,6 +82,8 @@ impl<D: Device> Store<D> {
             withheld: None,
             before: BTreeMap::new(),
             newly_revoked: Vec::new(),
+            in_operation: false,
+            was_memory_short: false,
         }
     }
 
@@ -111,11 +123,18 @@ impl<D: Device> Store<D> {
         self.device.write_data(inode, first * self.block_bytes as u64, from)
     }
 
+    fn insert(&mut self, number: u64, bytes: Vec<u8>, checked: Option<u32>) {
+        for_cache(|| self.cache.insert(number, Entry { bytes: Arc::new(bytes.into()), checked, recent: true }));
+    }
+
     fn entry(&mut self, number: u64) -> Result<&mut Entry> {
         if !self.cache.contains_key(&number) {
-            let mut bytes = vec![0; self.block_bytes];
+            if !self.in_operation {
+                self.sweep();
+            }
+            let mut bytes = for_cache(|| vec![0; self.block_bytes]);
             self.read(number, &mut bytes)?;
-            self.cache.insert(number, Entry { bytes: bytes.into(), checked: None, recent: true });
+            self.insert(number, bytes, None);
         }
         let entry = self.cache.get_mut(&number).expect("it is there or was just put there");
         entry.recent = true;
@@ -151,18 +170,17 @@ impl<D: Device> Store<D> {
     pub(crate) fn block_mut(&mut self, number: u64) -> Result<&mut [u8]> {
         self.entry(number)?;
         self.remember(number);
-        self.changed.insert(number);
+        for_cache(|| self.changed.insert(number));
         let entry = self.entry(number)?;
-        Ok(Arc::make_mut(&mut entry.bytes))
+        Ok(for_cache(|| &mut Arc::make_mut(&mut entry.bytes)[..]))
     }
 
     /// A new metadata block of the inode `owner`. Its contents are zeros, whatever the device has.
     pub(crate) fn fresh_block(&mut self, number: u64, owner: u32) -> &mut [u8] {
         self.remember(number);
-        self.changed.insert(number);
-        let entry = Entry { bytes: vec![0; self.block_bytes].into(), checked: Some(owner), recent: true };
-        self.cache.insert(number, entry);
-        Arc::make_mut(&mut self.cache.get_mut(&number).expect("it was just put there").bytes)
+        for_cache(|| self.changed.insert(number));
+        self.insert(number, for_cache(|| vec![0; self.block_bytes]), Some(owner));
+        &mut Arc::make_mut(&mut self.cache.get_mut(&number).expect("it was just put there").bytes)[..]
     }
 
     /// Frees a metadata block. From now on, neither the journal nor the cache may write it to its final location.
@@ -181,14 +199,21 @@ impl<D: Device> Store<D> {
         self.before.len()
     }
 
+    /// Begins an operation.
+    pub(crate) fn begin(&mut self) {
+        self.in_operation = true;
+    }
+
     /// Ends a successful operation.
     pub(crate) fn keep(&mut self) {
+        (self.in_operation, self.was_memory_short) = (false, self.device.is_memory_short());
         self.before.clear();
         self.newly_revoked.clear();
     }
 
     /// Ends a failed operation: restores all blocks.
     pub(crate) fn undo(&mut self) {
+        self.in_operation = false;
         for (number, before) in core::mem::take(&mut self.before) {
             match before.entry {
                 Some(entry) => self.cache.insert(number, entry),
@@ -209,13 +234,13 @@ impl<D: Device> Store<D> {
 
     /// Adds a block from the journal that is not in its final location yet.
     pub(crate) fn put_logged(&mut self, number: u64, bytes: Vec<u8>) {
-        self.cache.insert(number, Entry { bytes: bytes.into(), checked: None, recent: false });
+        self.insert(number, bytes, None);
         self.logged.insert(number);
     }
 
     /// Called when the transaction is in the journal.
     pub(crate) fn committed(&mut self) {
-        self.logged.append(&mut self.changed);
+        for_cache(|| self.logged.append(&mut self.changed));
         self.revoked.clear();
     }
 
@@ -247,12 +272,18 @@ impl<D: Device> Store<D> {
 
     /// Removes clean blocks that were not used recently, if there are too many.
     pub(crate) fn sweep(&mut self) {
-        if self.cache.len() > CACHED_BLOCKS + self.changed.len() + self.logged.len() {
-            let (changed, logged) = (&self.changed, &self.logged);
-            self.cache.retain(|number, entry| {
-                core::mem::take(&mut entry.recent) || changed.contains(number) || logged.contains(number)
-            });
+        let limit = if self.device.is_memory_short() { MIN_BLOCKS } else { CACHED_BLOCKS };
+        if self.cache.len() > limit + self.changed.len() + self.logged.len() {
+            self.evict();
         }
+    }
+
+    /// Removes the clean blocks that were not used since the last call.
+    pub(crate) fn evict(&mut self) {
+        let (changed, logged) = (&self.changed, &self.logged);
+        self.cache.retain(|number, entry| {
+            core::mem::take(&mut entry.recent) || changed.contains(number) || logged.contains(number)
+        });
     }
 
     /// Removes all blocks. The device has the same contents, and may have been changed without the cache.

@@ -3,6 +3,8 @@
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
+use lockstep_heap::TryGrow;
+
 /// Bytes of each chunk but the last. No allocation is larger, so a fragmented heap does no harm.
 const CHUNK: usize = 16 << 10;
 
@@ -36,7 +38,7 @@ impl Buffer {
             let mut last = begun.unwrap_or_default();
             let count = rest.len().min(CHUNK - last.len());
             let size = if self.chunks.is_empty() { (last.len() + count).next_power_of_two() } else { CHUNK };
-            let fits = self.chunks.try_reserve(1).is_ok() && last.try_reserve_exact(size - last.len()).is_ok();
+            let fits = self.chunks.try_grow(1).is_ok() && last.try_grow_exact(size - last.len()).is_ok();
             if fits {
                 last.extend_from_slice(&rest[..count]);
                 rest = &rest[count..];

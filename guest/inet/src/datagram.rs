@@ -4,6 +4,7 @@ use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
+use lockstep_heap::TryGrow;
 use smoltcp::wire::UdpPacket;
 
 use crate::icmp::{Notice, Reason, echo_types};
@@ -190,7 +191,7 @@ impl Stack {
             return Err(Error::TooLong);
         }
         let mut payload = Vec::new();
-        payload.try_reserve_exact(length).map_err(|_| Error::NoMemory)?;
+        payload.try_grow_exact(length).map_err(|_| Error::NoMemory)?;
         if socket.protocol == Protocol::Udp {
             payload.extend([source_port, to.port, length as u16, 0].iter().flat_map(|word| word.to_be_bytes()));
         }
@@ -299,8 +300,8 @@ impl Stack {
             return None;
         }
         let mut bytes = Vec::new();
-        bytes.try_reserve_exact(parts.iter().map(|part| part.len()).sum()).ok()?;
-        datagrams.queue.try_reserve(1).ok()?;
+        bytes.try_grow_exact(parts.iter().map(|part| part.len()).sum()).ok()?;
+        datagrams.queue.try_grow(1).ok()?;
         parts.iter().for_each(|part| bytes.extend_from_slice(part));
         datagrams.memory += bytes.len() + OVERHEAD;
         Some((datagrams, bytes))

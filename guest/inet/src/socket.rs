@@ -5,6 +5,8 @@ use alloc::vec::Vec;
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use core::ops::{Index, IndexMut};
 
+use lockstep_heap::TryGrow;
+
 use crate::datagram::Datagrams;
 use crate::tcp::{Connection, Listener};
 use crate::{Error, Metrics, NEVER, Options, Result, Stack, State};
@@ -175,7 +177,7 @@ pub(crate) struct Sockets {
 impl Sockets {
     pub fn insert(&mut self, socket: Socket) -> Result<Id> {
         if self.free.is_empty() {
-            self.slots.try_reserve(1).and(self.free.try_reserve(self.slots.len() + 1)).map_err(|_| Error::NoMemory)?;
+            self.slots.try_grow(1).and(self.free.try_grow(self.slots.len() + 1)).map_err(|_| Error::NoMemory)?;
             self.free.push(Id(self.slots.len() as u32));
             self.slots.push(None);
         }

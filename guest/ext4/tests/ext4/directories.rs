@@ -107,3 +107,17 @@ fn directories_that_linux_tools_made_are_read_and_extended() {
         }
     }
 }
+
+#[test]
+fn reading_alone_evicts_blocks_too() {
+    let disk = Disk::new(make(16 << 10, &["-b", "1024", "-N", "6000"]));
+    let (mut fs, new) = (mount(&disk), New { node: Node::Directory, ..FILE });
+    let all =
+        Vec::from_iter((0..5000).map(|number: u32| fs.create(ROOT, number.to_string().as_bytes(), &new).unwrap()));
+    fs.unmount().unwrap();
+    let mut fs = mount(&disk);
+    all.iter().for_each(|&directory| assert_eq!(names(&mut fs, directory).len(), 2));
+    let before = disk.requests();
+    names(&mut fs, all[0]);
+    assert!(disk.requests() > before, "the cache has kept all blocks");
+}

@@ -23,6 +23,10 @@ fn random_operations_agree_with_the_model() {
         let mut driver = Driver::new(mount(&disk), Random::new(seed as u64));
         driver.seconds = options.contains(&"128");
         for step in 0..1500 {
+            disk.set_memory_short(step >= 1000);
+            if step % 100 < 10 {
+                driver.fs.shrink_cache();
+            }
             if let Err(error) = driver.step() {
                 panic!("{options:?}, step {step}, {}: {error}", driver.last);
             }

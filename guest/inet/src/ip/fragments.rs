@@ -4,6 +4,8 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
+use lockstep_heap::TryGrow;
+
 use super::Ip;
 use super::packet::Packet;
 use crate::SECOND;
@@ -59,7 +61,7 @@ impl Ip {
         }
         if partial.length == Some(partial.received) {
             let mut whole = Vec::new();
-            whole.try_reserve_exact(partial.received).ok()?;
+            whole.try_grow_exact(partial.received).ok()?;
             partial.pieces.values().for_each(|piece| whole.extend_from_slice(piece));
             counters.reassembly_oks += 1;
             return Some(whole);

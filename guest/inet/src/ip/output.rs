@@ -4,6 +4,8 @@ use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
+use lockstep_heap::TryGrow;
+
 use super::Ip;
 use super::packet::{Fragment, Header, protocol};
 use crate::secret::Purpose;
@@ -27,7 +29,7 @@ impl Frame {
     /// A frame of `length` zeros, unless the heap is full.
     fn new(length: usize, offload: Offload) -> Option<Self> {
         let mut bytes = Vec::new();
-        bytes.try_reserve_exact(length).ok()?;
+        bytes.try_grow_exact(length).ok()?;
         bytes.resize(length, 0);
         Some(Frame { bytes, offload })
     }
@@ -158,7 +160,7 @@ impl Ip {
     /// Sends a packet to this machine.
     pub(crate) fn loop_back(&mut self, header: &Header, payload: &[u8], device: Device) {
         let mut packet = header.to_bytes(payload.len());
-        if packet.try_reserve_exact(payload.len()).is_ok() {
+        if packet.try_grow_exact(payload.len()).is_ok() {
             packet.extend_from_slice(payload);
             self.looped.push_back((packet, device));
         }

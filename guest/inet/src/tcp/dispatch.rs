@@ -3,6 +3,8 @@
 use alloc::boxed::Box;
 use core::num::NonZero;
 
+use lockstep_heap::TryGrow;
+
 use super::connection::{Connection, Context, State, max_segment};
 use super::input::Verdict;
 use super::members::Member;
@@ -265,7 +267,7 @@ impl Stack {
     fn copy_to_raw_sockets(&mut self, &Incoming { local, remote, device, segment, data }: &Incoming) {
         let header = Header { dont_fragment: true, ..Header::new(remote.ip, local.ip, protocol::TCP) };
         let mut payload = segment.to_bytes([remote.port, local.port]);
-        if payload.try_reserve_exact(data.len()).is_ok() {
+        if payload.try_grow_exact(data.len()).is_ok() {
             payload.extend_from_slice(data);
             header.fill_checksum(&mut payload, CHECKSUM);
             let packet = Packet { header, fragment: None, payload: &payload };

@@ -3,6 +3,8 @@
 use alloc::vec::Vec;
 use core::ops::Range;
 
+use lockstep_heap::TryGrow;
+
 use super::{MAX_BUFFER, SMALL_BUFFER};
 use crate::buffer::Buffer;
 
@@ -167,7 +169,7 @@ impl Receiver {
             let mut index = index;
             if index > 0 && self.runs[index - 1].end() == at {
                 index -= 1;
-            } else if self.runs.len() < MAX_RUNS && self.runs.try_reserve(1).is_ok() {
+            } else if self.runs.len() < MAX_RUNS && self.runs.try_grow(1).is_ok() {
                 self.runs.insert(index, Run { start: at, bytes: Buffer::default() });
             } else {
                 return;

@@ -28,6 +28,7 @@ struct State {
     /// Number of further writes until the storage is full, and whether the last request has found it so.
     room: Option<u64>,
     lacked_space: bool,
+    is_memory_short: bool,
 }
 
 /// A disk in memory. Clones share the same disk.
@@ -61,6 +62,10 @@ impl Disk {
     /// Lets only so many further writes find space. `None`: all do.
     pub fn set_room(&self, writes: Option<u64>) {
         self.0.borrow_mut().room = writes;
+    }
+
+    pub fn set_memory_short(&self, is_short: bool) {
+        self.0.borrow_mut().is_memory_short = is_short;
     }
 
     pub fn has_power(&self) -> bool {
@@ -113,6 +118,10 @@ impl State {
 }
 
 impl Device for Disk {
+    fn is_memory_short(&self) -> bool {
+        self.0.borrow().is_memory_short
+    }
+
     fn read(&mut self, offset: u64, to: &mut [u8]) -> Result<(), DeviceError> {
         assert_eq!((offset % 1024, to.len() % 1024), (0, 0));
         let mut state = self.0.borrow_mut();
