@@ -36,8 +36,8 @@ pub fn init() {
     MAY_WATCH.store(pv::present() && pv::read(DISCARD) == DISCARD_MOST_PAGES, Relaxed);
 }
 
-/// Returns when memory is not exhausted, or when the running thread must end. Called after each system call and page
-/// fault, which the reserve lets finish. The caller must hold no borrows.
+/// Returns when memory is not exhausted, or when the running thread must end. Called around each system call and after
+/// each page fault, which the reserve lets finish. The caller must hold no borrows.
 #[inline]
 pub fn relieve() {
     while frames::is_exhausted() && !thread::current().is_ending() {

@@ -2,6 +2,7 @@
 
 use alloc::boxed::Box;
 use core::mem::offset_of;
+use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use lockstep_abi::safepoint::{PROGRAMS, THREADS};
 use lockstep_abi::thread::{NUMBER, PROGRAM, STARTS_PROGRAM};
@@ -17,6 +18,13 @@ const NUMBERS: usize = STACK / 16 - 2;
 const SAVED: usize = 16 * NUMBERS % 4096 - size_of::<Registers>();
 const MARK: u64 = lockstep_abi::flags::mark(SAVED + offset_of!(Registers, flags), SAVED + offset_of!(Registers, r11));
 
+static STACKS: AtomicU64 = AtomicU64::new(0);
+
+/// The bytes of all kernel stacks.
+pub fn stack_bytes() -> u64 {
+    STACKS.load(Relaxed) * STACK as u64
+}
+
 /// The stack on which a thread's system calls run. Above it are the numbers of the thread, its process and its
 /// program, for a host that looks at the [registers](lockstep_abi::thread) below.
 pub struct KernelStack(Box<[u128]>);
@@ -27,6 +35,7 @@ impl KernelStack {
         let mut words = alloc::vec![0; STACK / 16].into_boxed_slice();
         words[NUMBERS] = u128::from(process) << 32 | u128::from(thread);
         words[NUMBERS + 1] = u128::from(MARK) << 64;
+        STACKS.fetch_add(1, Relaxed);
         KernelStack(words)
     }
 
@@ -73,6 +82,7 @@ impl KernelStack {
 impl Drop for KernelStack {
     /// The next user of the page may overwrite the mark, and leave the flags.
     fn drop(&mut self) {
+        STACKS.fetch_sub(1, Relaxed);
         for word in &mut self.0[NUMBERS - size_of::<Registers>() / 16..] {
             // SAFETY: it is a valid reference.
             unsafe { core::ptr::write_volatile(word, 0) };

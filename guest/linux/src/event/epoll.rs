@@ -9,6 +9,7 @@ use core::cell::{Cell, RefCell};
 use linux_raw_sys::general::{
     EPOLL_CTL_ADD, EPOLL_CTL_DEL, EPOLL_CTL_MOD, EPOLLET, EPOLLEXCLUSIVE, EPOLLONESHOT, EPOLLWAKEUP, POLLIN, POLLOUT,
 };
+use lockstep_heap::TryGrow;
 
 use super::poll::{ALWAYS, events};
 use crate::errno::{Answer, EEXIST, EINVAL, ELOOP, ENOENT, ENOMEM, EPERM, not_restarted};
@@ -143,7 +144,7 @@ impl Epoll {
             self.sweep_at.set(2 * watches.len() + 16);
         }
         // An event must find room in the list.
-        if !frames::has_room(0) || self.ready.borrow_mut().try_reserve(watches.len() + 1).is_err() {
+        if !frames::has_room(0) || self.ready.borrow_mut().try_grow(watches.len() + 1).is_err() {
             return Err(ENOMEM);
         }
         let watch = Rc::new(Watch {

@@ -14,13 +14,14 @@ use linux_raw_sys::general::{
     IN_MASK_CREATE, IN_MODIFY, IN_ONESHOT, IN_OPEN, IN_Q_OVERFLOW, POLLIN,
 };
 use linux_raw_sys::ioctl::FIONREAD;
+use lockstep_heap::TryGrow;
 use lockstep_runtime::single::Single;
 
 use crate::errno::{Answer, EAGAIN, EEXIST, EINVAL, EMFILE, ENOSPC, ENOTTY};
 use crate::fs::FileId;
 use crate::fs::files::File;
 use crate::fs::notify::{Event, Listener, MOST_EVENTS, MOST_QUEUES, MOST_WATCHES, Subscription};
-use crate::memory::{frames, user};
+use crate::memory::{fallible, frames, user};
 use crate::process::credentials;
 use crate::sched::WaitQueue;
 
@@ -37,9 +38,9 @@ struct Counted(&'static Counts, u32);
 impl Counted {
     fn new(counts: &'static Counts, user: u32, most: &AtomicU64) -> Option<Self> {
         let mut all = counts.borrow_mut();
-        let count = all.entry(user).or_default();
-        (*count < most.load(Relaxed) && frames::has_room(0)).then(|| {
-            *count += 1;
+        let count = all.get(&user).copied().unwrap_or(0);
+        (count < most.load(Relaxed) && frames::has_room(0)).then(|| {
+            all.insert(user, count + 1);
             Counted(counts, user)
         })
     }
@@ -47,7 +48,10 @@ impl Counted {
 
 impl Drop for Counted {
     fn drop(&mut self) {
-        self.0.borrow_mut().entry(self.1).and_modify(|count| *count -= 1);
+        let mut all = self.0.borrow_mut();
+        if let Some(count @ 2..) = all.remove(&self.1) {
+            all.insert(self.1, count - 1);
+        }
     }
 }
 
@@ -162,7 +166,7 @@ impl Inotify {
     fn push(&self, record: Record) {
         let mut records = self.records.borrow_mut();
         // Room for two, so that there is always some for the report of an overflow.
-        if records.len() < self.most_records && frames::has_room(0) && records.try_reserve(2).is_ok() {
+        if records.len() < self.most_records && frames::has_room(0) && records.try_grow(2).is_ok() {
             if records.back() != Some(&record) {
                 records.push_back(record);
             }
@@ -183,12 +187,12 @@ impl File for Inotify {
         "inotify"
     }
 
-    fn state(&self) -> String {
+    fn state(&self) -> Answer<String> {
         let line = |((system, number), watch): (&FileId, &Rc<Watch>)| {
             let mask = watch.mask.get() & (IN_ALL_EVENTS | IN_ONESHOT | IN_EXCL_UNLINK);
             format!("inotify wd:{:x} ino:{number:x} sdev:{system:x} mask:{mask:x} ignored_mask:0\n", watch.number)
         };
-        self.watches.borrow().iter().map(line).collect()
+        fallible::text("", self.watches.borrow().iter().map(line))
     }
 
     fn read(&self, _at: u64, to: &mut [u8]) -> Answer<usize> {

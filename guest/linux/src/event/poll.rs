@@ -6,9 +6,11 @@ use alloc::vec::Vec;
 use linux_raw_sys::general::{
     POLLERR, POLLHUP, POLLIN, POLLNVAL, POLLOUT, POLLPRI, POLLRDBAND, POLLRDNORM, POLLWRNORM, RLIMIT_NOFILE,
 };
+use lockstep_heap::TryGrow;
 
 use crate::errno::{Answer, EINVAL, ENOMEM};
 use crate::fs::files::Open;
+use crate::memory::fallible::with_capacity;
 use crate::memory::user;
 use crate::process::descriptors::Files;
 use crate::process::limits;
@@ -33,12 +35,6 @@ struct Wanted {
     found: u32,
 }
 
-fn with_capacity<T>(count: usize) -> Answer<Vec<T>> {
-    let mut all = Vec::new();
-    all.try_reserve_exact(count).map_err(|_| ENOMEM)?;
-    Ok(all)
-}
-
 /// Waits until one of the files has a wanted event. Returns how many have.
 fn wait_for_any(all: &mut [Wanted], deadline_ns: Option<u64>) -> Answer {
     let look = |all: &mut [Wanted]| {
@@ -53,7 +49,8 @@ fn wait_for_any(all: &mut [Wanted], deadline_ns: Option<u64>) -> Answer {
     let (mut files, mut queues) = (with_capacity(all.len())?, with_capacity::<&WaitQueue>(all.len())?);
     files.extend(all.iter().filter_map(|wanted| Some(wanted.open.as_ref()?.file.clone())));
     queues.extend(files.iter().filter_map(|file| file.queue()));
-    Ok(crate::signal::until_handler(|| sched::wait(&queues, deadline_ns, || look(all)))?.unwrap_or(0))
+    let mut attempt = || look(all).map(Ok).or_else(|| queues.iter().find_map(|queue| queue.reserve().err()).map(Err));
+    crate::signal::until_handler(|| sched::wait(&queues, deadline_ns, &mut attempt))?.unwrap_or(Ok(0))
 }
 
 /// `poll`
@@ -98,7 +95,7 @@ pub fn select(count: i32, sets: [u64; 3], deadline_ns: Option<u64>) -> Answer {
         let bits = user::input(at, bytes)?;
         for descriptor in (0..count).filter(|descriptor| bits[descriptor / 8] >> (descriptor % 8) & 1 != 0) {
             let open = Some(Files::get(descriptor as u64)?);
-            all.try_reserve(1).map_err(|_| ENOMEM)?;
+            all.try_grow(1).map_err(|_| ENOMEM)?;
             all.push(Wanted { place: 3 * descriptor + set, open, events: MEANINGS[set], found: 0 });
         }
     }

@@ -9,10 +9,11 @@ use linux_raw_sys::auxvec::{
     AT_PAGESZ, AT_PHDR, AT_PHENT, AT_PHNUM, AT_PLATFORM, AT_RANDOM, AT_SECURE, AT_SYSINFO_EHDR, AT_UID,
 };
 use linux_raw_sys::general::{S_ISGID, S_ISUID, SIGSEGV};
+use lockstep_heap::TryGrow;
 
 use crate::arch::entry::Registers;
 use crate::arch::{cpu, float};
-use crate::errno::{Answer, E2BIG, EACCES, ELOOP, ENOEXEC};
+use crate::errno::{Answer, E2BIG, EACCES, ELOOP, ENOEXEC, ENOMEM};
 use crate::exec::elf::Elf;
 use crate::exec::layout::Layout;
 use crate::exec::vdso;
@@ -65,6 +66,7 @@ pub fn execute(
         }
         let interpreter = words[0].clone();
         words.push(path);
+        words.try_grow_exact(arguments.len()).map_err(|_| ENOMEM)?;
         words.extend(arguments.into_iter().skip(1));
         arguments = words;
         path = interpreter;
@@ -153,20 +155,14 @@ fn build_stack(
     };
     let path = push(path)?;
     // In ascending order, because programs overwrite all of them to change their titles.
-    let environment = environment.iter().rev().map(|text| push(text)).collect::<Answer<Vec<u64>>>()?;
-    let arguments = arguments.iter().rev().map(|text| push(text)).collect::<Answer<Vec<u64>>>()?;
+    let mut next_text = arguments.iter().chain(environment).rev().try_fold(path, |_, text| push(text))?;
     let platform = push(b"x86_64")?;
     let mut random = [0; 16];
     random::fill(&mut random);
     let random = push(&random)?;
     let who = process.credentials.borrow().clone();
 
-    let mut all = alloc::vec![arguments.len() as u64];
-    all.extend(arguments.iter().rev());
-    all.push(0);
-    all.extend(environment.iter().rev());
-    all.push(0);
-    let vector_at = all.len();
+    let mut vector = Vec::new();
     for &(kind, value) in auxiliary.iter().chain(&[
         (AT_PAGESZ, PAGE),
         (AT_FLAGS, 0),
@@ -183,10 +179,17 @@ fn build_stack(
         (AT_EXECFN, path),
         (AT_NULL, 0),
     ]) {
-        all.extend([u64::from(kind), value]);
+        vector.extend([u64::from(kind), value].map(u64::to_le_bytes).as_flattened());
     }
-    let stack = (top - layout.frame_gap - 8 * all.len() as u64) & !15;
-    let bytes: Vec<u8> = all.iter().flat_map(|word| word.to_le_bytes()).collect();
-    user::put_bytes(stack, bytes.len(), &bytes)?;
-    Ok((stack, bytes[8 * vector_at..].to_vec()))
+    let pointer_bytes = 8 * (1 + arguments.len() + 1 + environment.len() + 1);
+    let stack = (top - layout.frame_gap - (pointer_bytes + vector.len()) as u64) & !15;
+    // A null pointer ends each list.
+    let texts = [arguments, environment].into_iter().flat_map(|list| list.iter().map(Some).chain([None]));
+    user::put(stack, arguments.len())?;
+    for (place, text) in user::output(stack + 8, pointer_bytes - 8)?.as_chunks_mut().0.iter_mut().zip(texts) {
+        *place = text.map_or(0, |_| next_text).to_le_bytes();
+        next_text += text.map_or(0, |text| text.len() as u64 + 1);
+    }
+    user::put_bytes(stack + pointer_bytes as u64, vector.len(), &vector)?;
+    Ok((stack, vector))
 }

@@ -2,7 +2,6 @@
 //! jump to any of its instructions, and it can change its code.
 
 use alloc::rc::Rc;
-use alloc::vec::Vec;
 use core::ops::Range;
 
 use lockstep_rewriter::{Origins, Trapped, scratch};
@@ -64,8 +63,8 @@ pub fn detach(pages: &Range<u64>) -> Answer<()> {
         let range = distance(stubs, start.max(pages.start))?..distance(stubs, area.end.min(pages.end))?;
         Some((stubs, origins, range, [patched.clone(), file], start.wrapping_sub(area.file_offset())))
     };
-    let areas: Vec<_> =
-        memory.borrow().areas_in(pages).filter(|(_, area)| area.protection.write).filter_map(rewritten).collect();
+    let is_writable = |(_, area): &(u64, &Area)| area.protection.write;
+    let areas = memory::fallible::collect(memory.borrow().areas_in(pages).filter(is_writable).filter_map(rewritten))?;
     for (stubs, origins, range, [patched, file], file_start) in areas {
         for patch in origins.optional_patches(range) {
             lockstep_runtime::safepoint();

@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 use core::cell::Cell;
 
 use lockstep_abi::{pv, safepoint as safepoint_page};
+use lockstep_heap::TryGrow;
 use lockstep_rewriter::stored::{Kernel, Record};
 use lockstep_rewriter::{Error, Origins, Rewritten, Targets, scratch};
 use lockstep_runtime::safepoint;
@@ -68,7 +69,7 @@ impl Text {
             Some(bytes) => Cow::Borrowed(bytes),
             None => {
                 let mut bytes = Vec::new();
-                bytes.try_reserve_exact(size as usize).map_err(|_| ENOMEM)?;
+                bytes.try_grow_exact(size as usize).map_err(|_| ENOMEM)?;
                 bytes.resize(size as usize, 0);
                 file.fetch(0, &mut bytes)?;
                 Cow::Owned(bytes)

@@ -5,10 +5,12 @@ use alloc::rc::{Rc, Weak};
 use alloc::vec::Vec;
 use core::cell::{Cell, RefCell};
 
+use linux_raw_sys::general::PATH_MAX;
 use lockstep_runtime::single::Single;
 
 use super::{New, Node, TYPE, mode, notify};
-use crate::errno::{Answer, EEXIST};
+use crate::errno::{Answer, EEXIST, ENAMETOOLONG, ENOMEM};
+use crate::memory::frames;
 
 /// A file at its place in the tree. While a dentry is in use, there is only one for its path in its mount.
 pub struct Dentry {
@@ -125,7 +127,11 @@ impl Dentry {
         if !self.is_within(from) || way.iter().any(|step| step.is_removed()) {
             return None;
         }
-        way.iter().rev().try_fold(to.clone(), |at, step| Some(at.uncovered(&step.place()?.1, step.node.clone())))
+        way.iter().rev().try_fold(to.clone(), |at, step| {
+            let (_, name) = step.place()?;
+            let is_known = at.children.borrow().contains_key(&name);
+            (is_known || frames::admits(0)).then(|| at.uncovered(&name, step.node.clone()))
+        })
     }
 
     /// The root of the file system with this number: this one, or a mounted one.
@@ -147,6 +153,8 @@ impl Dentry {
     pub fn child(self: &Rc<Self>, name: &[u8]) -> Answer<Rc<Dentry>> {
         match self.known_child(name) {
             Some(child) => Ok(child),
+            // Through symbolic links, one path can have 80,000 names.
+            None if !frames::admits(0) => Err(ENOMEM),
             None => Ok(self.adopt(name, self.node.lookup(name)?)),
         }
     }
@@ -261,17 +269,22 @@ impl Dentry {
         self.path_from(None)
     }
 
-    /// Its path for a process with this root directory.
+    /// Its path for a process with this root directory. Of one beyond `PATH_MAX`, only the last names that exceed that.
     pub fn path_from(&self, root: Option<&Dentry>) -> Vec<u8> {
         let above = |at: &Dentry| at.place().filter(|_| root.is_none_or(|root| !core::ptr::eq(at, root)));
-        let places: Vec<_> = core::iter::successors(above(self), |(parent, _)| above(parent)).collect();
-        let path: Vec<u8> = places.iter().rev().flat_map(|(_, name)| b"/".iter().chain(name)).copied().collect();
+        let (mut names, mut bytes, mut next) = (Vec::new(), 0, above(self));
+        while let Some((parent, name)) = next.filter(|_| bytes < PATH_MAX as usize) {
+            (next, bytes) = (above(&parent), bytes + 1 + name.len());
+            names.push(name);
+        }
+        let path: Vec<u8> = names.iter().rev().flat_map(|name| b"/".iter().chain(name)).copied().collect();
         if path.is_empty() { b"/".to_vec() } else { path }
     }
 
     /// Its path as the links in `/proc` show it.
-    pub fn shown_path(&self) -> Vec<u8> {
-        [self.path().as_slice(), if self.is_removed() { b" (deleted)" } else { b"" }].concat()
+    pub fn shown_path(&self) -> Answer<Vec<u8>> {
+        let path = [self.path().as_slice(), if self.is_removed() { b" (deleted)" } else { b"" }].concat();
+        if path.len() < PATH_MAX as usize { Ok(path) } else { Err(ENAMETOOLONG) }
     }
 
     /// The type bits of its mode.

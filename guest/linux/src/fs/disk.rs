@@ -6,7 +6,7 @@
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::rc::Rc;
-use alloc::vec;
+use alloc::vec::Vec;
 use core::cell::{Cell, RefCell};
 
 use lockstep_abi::volumes::IS_FULL;
@@ -16,6 +16,7 @@ use lockstep_runtime::single::Single;
 use lockstep_runtime::{gate, pv, report};
 
 use super::group_commit;
+use crate::memory::{frames, heap};
 use crate::sched::{self, WaitQueue};
 
 /// The most writes that are in flight behind their threads, and their bytes.
@@ -136,7 +137,8 @@ impl Disk {
     /// Whether the last write that has failed found no space. The disk has one error for all causes, so only a named
     /// volume can tell.
     pub fn was_full(&self) -> bool {
-        let read = self.status.map(|sector| self.carry_out(Operation::Read { sector, buffer: vec![0; SECTOR] }));
+        let read =
+            self.status.map(|sector| self.carry_out(Operation::Read { sector, buffer: self.buffer_to_read(SECTOR) }));
         matches!(read, Some(Ok(Operation::Read { buffer, .. })) if buffer[IS_FULL] != 0)
     }
 
@@ -157,6 +159,23 @@ impl Disk {
 
     fn most_bytes(&self) -> usize {
         self.requests.disk.borrow().shape().most_bytes as usize
+    }
+
+    /// An empty buffer. If memory is fragmented, this may wait for that of another request.
+    fn buffer(&self, bytes: usize) -> Vec<u8> {
+        self.wait(false, || heap::device_buffer(bytes))
+    }
+
+    fn buffer_to_read(&self, bytes: usize) -> Vec<u8> {
+        let mut buffer = self.buffer(bytes);
+        buffer.resize(bytes, 0);
+        buffer
+    }
+
+    fn buffer_to_write(&self, data: &[u8]) -> Vec<u8> {
+        let mut buffer = self.buffer(data.len());
+        buffer.extend_from_slice(data);
+        buffer
     }
 
     fn submit(&self, operation: Operation) -> Result<u64, DeviceError> {
@@ -189,7 +208,10 @@ impl Disk {
         self.lacked_space.set(false);
         let is_change = !matches!(operation, Operation::Read { .. });
         let number = self.submit(operation)?;
-        self.wait(is_change, || self.requests.done.borrow_mut().remove(&number)).map_err(fail)
+        let result = self.wait(is_change, || self.requests.done.borrow_mut().remove(&number));
+        // Others may wait for its buffer, which the caller drops before they run.
+        self.requests.completed.wake();
+        result.map_err(fail)
     }
 }
 
@@ -203,7 +225,7 @@ impl Device for Disk {
         let mut sector = self.first + offset / SECTOR as u64;
         for piece in to.chunks_mut(self.most_bytes()) {
             if let Operation::Read { buffer, .. } =
-                self.carry_out(Operation::Read { sector, buffer: vec![0; piece.len()] })?
+                self.carry_out(Operation::Read { sector, buffer: self.buffer_to_read(piece.len()) })?
             {
                 piece.copy_from_slice(&buffer);
             }
@@ -215,7 +237,7 @@ impl Device for Disk {
     fn write(&mut self, offset: u64, from: &[u8]) -> Result<(), DeviceError> {
         let mut sector = self.first + offset / SECTOR as u64;
         for piece in from.chunks(self.most_bytes()) {
-            let written = self.carry_out(Operation::Write { sector, buffer: piece.to_vec() });
+            let written = self.carry_out(Operation::Write { sector, buffer: self.buffer_to_write(piece) });
             written.inspect_err(|_| self.lacked_space.set(self.was_full()))?;
             sector += (piece.len() / SECTOR) as u64;
         }
@@ -229,7 +251,7 @@ impl Device for Disk {
             self.wait_for_writes(|behind| {
                 behind.len() < most && behind.values().map(|write| write.bytes).sum::<usize>() < most_bytes
             });
-            let number = self.submit(Operation::Write { sector, buffer: piece.to_vec() })?;
+            let number = self.submit(Operation::Write { sector, buffer: self.buffer_to_write(piece) })?;
             let write = Behind { bytes: piece.len(), inode, failed: self.failed.clone() };
             self.requests.behind.borrow_mut().insert(number, write);
             sector += (piece.len() / SECTOR) as u64;
@@ -246,6 +268,10 @@ impl Device for Disk {
             self.carry_out(Operation::Flush)?;
         }
         Ok(())
+    }
+
+    fn is_memory_short(&self) -> bool {
+        frames::is_short()
     }
 
     fn bytes(&self) -> u64 {

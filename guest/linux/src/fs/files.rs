@@ -1,5 +1,6 @@
 //! Open files: their interface, regular files and directories.
 
+use alloc::boxed::Box;
 use alloc::rc::Rc;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -12,11 +13,9 @@ use linux_raw_sys::general::{
 };
 
 use crate::clock;
-use crate::errno::{
-    ABSENT, Answer, EAGAIN, EBADF, EFBIG, EINVAL, EISDIR, ENOENT, ENOMEM, ENOTTY, EPERM, not_restarted,
-};
-use crate::fs::{Attributes, Change, Dentry, Entry, Node, Positioned, Space, TYPE, locks, mode, notify};
-use crate::memory::frames::{self, PAGE};
+use crate::errno::{ABSENT, Answer, EAGAIN, EBADF, EFBIG, EINVAL, EISDIR, ENOTTY, EPERM, not_restarted};
+use crate::fs::{AFTER_DOTS, Attributes, Change, Dentry, Entry, Node, Positioned, Space, TYPE, locks, mode, notify};
+use crate::memory::frames::PAGE;
 use crate::memory::pages::Pages;
 use crate::sched::{self, WaitQueue};
 
@@ -65,8 +64,8 @@ pub trait File {
         "[file]"
     }
     /// More lines for `/proc/self/fdinfo`.
-    fn state(&self) -> String {
-        String::new()
+    fn state(&self) -> Answer<String> {
+        Ok(String::new())
     }
     /// `ioctl`
     fn control(&self, _request: u32, _argument: u64) -> Answer {
@@ -311,40 +310,31 @@ impl File for Regular {
     }
 }
 
-/// An open directory. If its file system has no stable positions, it keeps the names that it had at the first read.
+/// An open directory.
 pub struct Directory {
     /// The directory.
     pub dentry: Rc<Dentry>,
-    entries: RefCell<Option<Rc<[Positioned]>>>,
 }
 
 impl Directory {
     /// An open directory.
     pub fn new(dentry: Rc<Dentry>) -> Self {
-        Directory { dentry, entries: RefCell::new(None) }
+        Directory { dentry }
     }
 
-    /// Some of its entries, among them the next ones from position `at` on. Names that it keeps are read again at 0.
-    pub fn entries(&self, at: u64) -> Answer<Rc<[Positioned]>> {
-        if let Some(part) = self.dentry.node.entries_from(at) {
-            return part.map(Rc::from);
+    /// [`Node::entries_from`], always with `.` and `..`.
+    pub fn entries(&self, at: u64, wanted: usize) -> Answer<Vec<Positioned>> {
+        let entries = self.dentry.node.entries_from(at, wanted)?;
+        if at >= AFTER_DOTS || self.dentry.node.lists_dots() {
+            return Ok(entries);
         }
-        let known = self.entries.borrow().clone();
-        if at == 0 || known.is_none() {
-            if !frames::has_room(0) {
-                return Err(ENOMEM);
-            }
-            let entry = |name: &[u8], node: &Dentry| Entry {
-                name: name.to_vec(),
-                number: node.node.attributes().number,
-                kind: mode::DIRECTORY,
-            };
-            let dots = [entry(b".", &self.dentry), entry(b"..", &self.dentry.parent())];
-            let all: Rc<[Positioned]> = dots.into_iter().chain(self.dentry.node.entries()?).zip(1..).collect();
-            self.entries.replace(Some(all.clone()));
-            return Ok(all);
-        }
-        known.ok_or(ENOENT)
+        let entry = |name: &[u8], node: &Dentry| Entry {
+            name: name.to_vec(),
+            number: node.node.attributes().number,
+            kind: mode::DIRECTORY,
+        };
+        let dots = [entry(b".", &self.dentry), entry(b"..", &self.dentry.parent())];
+        Ok(dots.into_iter().zip(1..).skip(at as usize).chain(entries).collect())
     }
 }
 
@@ -398,8 +388,21 @@ impl Node for Detached {
     }
 }
 
-/// A link to an open file, as in `/proc/self/fd`.
-pub struct OpenLink(pub Rc<Open>);
+/// A link to an open file, as in `/proc/self/fd`. It does not keep the file open: programs can open such links, and
+/// closing a chain of them would overflow the kernel's stack.
+pub struct OpenLink {
+    mode: u32,
+    find: Box<dyn Fn() -> Answer<Rc<Open>>>,
+}
+
+impl OpenLink {
+    /// A link to whichever file `find` returns.
+    pub fn new(find: impl Fn() -> Answer<Rc<Open>> + 'static) -> Answer<Self> {
+        let open = find()?;
+        let bits = |access, bits| if open.permit(access).is_ok() && !open.is_path() { bits } else { 0 };
+        Ok(OpenLink { mode: mode::LINK | bits(O_RDONLY, 0o500) | bits(O_WRONLY, 0o300), find: Box::new(find) })
+    }
+}
 
 impl Node for OpenLink {
     fn as_any(&self) -> &dyn Any {
@@ -407,18 +410,17 @@ impl Node for OpenLink {
     }
 
     fn attributes(&self) -> Attributes {
-        let bits = |access, bits| if self.0.permit(access).is_ok() && !self.0.is_path() { bits } else { 0 };
-        let mode = mode::LINK | bits(O_RDONLY, 0o500) | bits(O_WRONLY, 0o300);
+        let mode = self.mode;
         Attributes { system: super::system::PROC, mode, links: 1, number: 1, size: 64, ..Attributes::default() }
     }
 
     fn leads_to(&self) -> Option<Rc<Dentry>> {
-        Some(self.0.place())
+        Some((self.find)().ok()?.place())
     }
 
     fn target(&self) -> Answer<Vec<u8>> {
-        let place = self.0.place();
-        let Some(Detached(open)) = place.node.as_any().downcast_ref() else { return Ok(place.shown_path()) };
+        let place = (self.find)()?.place();
+        let Some(Detached(open)) = place.node.as_any().downcast_ref() else { return place.shown_path() };
         let Attributes { mode, number, .. } = open.attributes();
         let text = match mode & TYPE {
             mode::FIFO => alloc::format!("pipe:[{number}]"),

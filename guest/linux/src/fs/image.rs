@@ -1,8 +1,6 @@
 //! Reads the root image: an EROFS file system in read-only memory. Supports only what `lockstep image make` writes:
 //! files in whole blocks, without compression. Source: Linux, `fs/erofs/erofs_fs.h`.
 
-use alloc::vec::Vec;
-
 use crate::fs::{Extended, TYPE, mode};
 use crate::memory::frames::{DIRECT_MAP, Frame, PAGE};
 
@@ -38,7 +36,7 @@ impl Image {
 
     /// What it has in this directory of its root.
     pub fn below(self, name: &[u8]) -> Option<Self> {
-        let (_, top) = self.entries(&self.inode(self.root())).into_iter().find(|(known, _)| *known == name)?;
+        let (_, top) = self.entries(&self.inode(self.root())).find(|(known, _)| *known == name)?;
         (self.inode(top).mode & TYPE == mode::DIRECTORY).then_some(Image { top: Some(top), ..self })
     }
 
@@ -131,22 +129,19 @@ impl Image {
     }
 
     /// The names in a directory, without `.` and `..`, and their inode numbers.
-    pub fn entries(&self, inode: &Inode) -> Vec<(&'static [u8], u64)> {
-        let mut all = Vec::new();
-        for block in self.data(inode).chunks(PAGE as usize) {
-            let u16 = |at: usize| usize::from(u16::from_le_bytes([block[at], block[at + 1]]));
+    pub fn entries(&self, inode: &Inode) -> impl DoubleEndedIterator<Item = (&'static [u8], u64)> + use<> {
+        let in_block = |block: &'static [u8]| {
+            let u16 = move |at: usize| usize::from(u16::from_le_bytes([block[at], block[at + 1]]));
             let count = u16(8) / 12;
-            for index in 0..count {
+            (0..count).map(move |index| {
                 let start = u16(12 * index + 8);
                 let end = if index + 1 < count { u16(12 * (index + 1) + 8) } else { block.len() };
                 let name = &block[start..end];
                 let name = &name[..name.iter().position(|&byte| byte == 0).unwrap_or(name.len())];
                 let number: [u8; 8] = block[12 * index..][..8].try_into().expect("eight bytes");
-                if !matches!(name, b"." | b"..") {
-                    all.push((name, u64::from_le_bytes(number)));
-                }
-            }
-        }
-        all
+                (name, u64::from_le_bytes(number))
+            })
+        };
+        self.data(inode).chunks(PAGE as usize).flat_map(in_block).filter(|(name, _)| !super::is_dots(name))
     }
 }

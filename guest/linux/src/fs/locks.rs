@@ -9,12 +9,13 @@ use linux_raw_sys::general::{
     F_GETLK, F_OFD_GETLK, F_OFD_SETLK, F_OFD_SETLKW, F_RDLCK, F_SETLKW, F_UNLCK, F_WRLCK, LOCK_EX, LOCK_NB, LOCK_SH,
     LOCK_UN, O_RDONLY, O_WRONLY, SEEK_CUR, SEEK_END, SEEK_SET,
 };
+use lockstep_heap::TryGrow;
 use lockstep_runtime::single::Single;
 
 use crate::errno::{Answer, EAGAIN, EDEADLK, EINVAL, ENOLCK, EOVERFLOW};
 use crate::fs::FileId;
 use crate::fs::files::{MOST_BYTES, Open};
-use crate::memory::{frames, user};
+use crate::memory::{fallible, frames, user};
 use crate::sched::{self, WaitQueue};
 
 /// The end of a lock that reaches beyond every size.
@@ -68,8 +69,8 @@ static FILES: Single<BTreeMap<FileId, Locks>> = Single::new(BTreeMap::new());
 static WANTED: Single<Vec<(usize, FileId, Lock)>> = Single::new(Vec::new());
 
 /// All locks, for `/proc`.
-pub fn all() -> Vec<(FileId, Lock)> {
-    FILES.borrow_mut().iter().flat_map(|(file, locks)| locks.held.iter().map(|lock| (*file, *lock))).collect()
+pub fn all() -> Answer<Vec<(FileId, Lock)>> {
+    fallible::collect(FILES.borrow_mut().iter().flat_map(|(file, locks)| locks.held.iter().map(|lock| (*file, *lock))))
 }
 
 fn conflict(file: FileId, lock: &Lock) -> Option<Lock> {
@@ -84,8 +85,9 @@ fn replace(file: FileId, mut range: Lock, set: bool) -> Answer<()> {
     }
     let locks = if set { Some(files.entry(file).or_default()) } else { files.get_mut(&file) };
     let Some(Locks { held, released }) = locks else { return Ok(()) };
-    if range.start != 0 || range.end != ENDLESS {
-        held.try_reserve(2).map_err(|_| ENOLCK)?;
+    // A first lock must not fail here, or the file would stay in the table.
+    if !held.is_empty() && (set || range.start != 0 || range.end != ENDLESS) {
+        held.try_grow(2).map_err(|_| ENOLCK)?;
     }
     let (start, end) = (range.start, range.end);
     let mut rests = Vec::new();
@@ -94,11 +96,12 @@ fn replace(file: FileId, mut range: Lock, set: bool) -> Answer<()> {
         if touches && set && lock.exclusive == range.exclusive {
             (range.start, range.end) = (range.start.min(lock.start), range.end.max(lock.end));
         } else if touches {
-            rests.extend([Lock { end: start, ..*lock }, Lock { start: end, ..*lock }]);
+            let parts = [Lock { end: start, ..*lock }, Lock { start: end, ..*lock }];
+            rests.extend(parts.into_iter().filter(|part| part.start < part.end));
         }
         !touches
     });
-    for lock in rests.into_iter().chain(set.then_some(range)).filter(|lock| lock.start < lock.end) {
+    for lock in rests.into_iter().chain(set.then_some(range)) {
         held.insert(held.partition_point(|other| other.start <= lock.start), lock);
     }
     let released = released.clone();

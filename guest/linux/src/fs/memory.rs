@@ -1,7 +1,6 @@
 //! File systems in memory, optionally on top of the root image. A directory is read from the image at its first access.
 //! A file uses the image's pages until they are written.
 
-use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::rc::{Rc, Weak};
 use alloc::vec::Vec;
@@ -12,7 +11,7 @@ use core::ops::Range;
 use linux_raw_sys::general::{F_SEAL_FUTURE_WRITE, F_SEAL_GROW, F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_WRITE, TMPFS_MAGIC};
 
 use super::image::Image;
-use super::{Attributes, Change, Condition, Entry, Extended, New, Node, RenameMode, Space, TYPE, mode};
+use super::{Attributes, Change, Condition, Entry, Extended, New, Node, Positioned, RenameMode, Space, TYPE, mode};
 use crate::clock;
 use crate::errno::{Answer, EBUSY, EEXIST, ENODATA, ENOENT, ENOMEM, ENOSPC, ENOTDIR, ENOTEMPTY, EPERM, EXDEV};
 use crate::memory::frames::{self, PAGE};
@@ -32,7 +31,7 @@ struct System {
     linked: RefCell<BTreeMap<u64, Rc<MemoryNode>>>,
 }
 
-type Entries = BTreeMap<Box<[u8]>, Rc<MemoryNode>>;
+type Entries = super::entries::Entries<Rc<MemoryNode>>;
 
 enum Content {
     /// `None`: not read yet from this inode of the image.
@@ -79,9 +78,9 @@ pub(super) fn empty(node: &Rc<dyn Node>) {
 }
 
 /// The names in a directory. One that was never read has none here, since nothing below it has changed.
-pub fn loaded_names(directory: &Rc<dyn Node>) -> Vec<Box<[u8]>> {
+pub fn loaded_names(directory: &Rc<dyn Node>) -> Vec<Rc<[u8]>> {
     let Ok(MemoryNode { content: Content::Directory(entries, _), .. }) = own(directory) else { return Vec::new() };
-    entries.borrow().iter().flat_map(Entries::keys).cloned().collect()
+    entries.borrow().iter().flat_map(Entries::iter).map(|(name, _)| name.clone()).collect()
 }
 
 /// Takes [`make_read_only`] back for one file.
@@ -95,7 +94,7 @@ pub fn make_read_only(node: &Rc<dyn Node>) -> Answer<()> {
     while let Some(node) = ahead.pop() {
         node.read_only.set(true);
         if node.is_directory() {
-            node.with_entries(|entries| ahead.extend(entries.values().cloned()))?;
+            node.with_entries(|entries| ahead.extend(entries.iter().map(|(_, node)| node.clone())))?;
         }
     }
     Ok(())
@@ -142,6 +141,19 @@ impl System {
         node
     }
 
+    /// The entries of this directory of the image.
+    fn load_directory(self: &Rc<Self>, number: u64) -> Answer<Entries> {
+        let image = self.image.expect("a directory that is not made here is the image's");
+        let mut entries = Entries::new();
+        for (name, number) in image.entries(&image.inode(number)).rev() {
+            if !frames::admits(0) {
+                return Err(ENOMEM);
+            }
+            entries.insert(name, self.load(image, number));
+        }
+        Ok(entries)
+    }
+
     fn make(self: &Rc<Self>, new: New) -> Rc<MemoryNode> {
         let number = self.next_node.get();
         self.next_node.set(number + 1);
@@ -183,12 +195,10 @@ impl MemoryNode {
     fn with_entries<T>(&self, with: impl FnOnce(&mut Entries) -> T) -> Answer<T> {
         let Content::Directory(entries, number) = &self.content else { return Err(ENOTDIR) };
         let mut entries = entries.borrow_mut();
-        let entries = entries.get_or_insert_with(|| {
-            let image = self.system.image.expect("a directory that is not made here is the image's");
-            let names = image.entries(&image.inode(*number));
-            names.into_iter().map(|(name, number)| (name.into(), self.system.load(image, number))).collect()
-        });
-        Ok(with(entries))
+        match &mut *entries {
+            Some(entries) => Ok(with(entries)),
+            unread => Ok(with(unread.insert(self.system.load_directory(*number)?))),
+        }
     }
 
     fn update(&self, with: impl FnOnce(&mut Attributes)) {
@@ -209,20 +219,32 @@ impl MemoryNode {
         if is_fixed { Err(EBUSY) } else { Ok(()) }
     }
 
-    /// Takes a name out of this directory, for a rename.
-    fn take(&self, name: &[u8]) -> Answer<Rc<MemoryNode>> {
-        let node = self.with_entries(|entries| entries.remove(name))?.ok_or(ENOENT)?;
-        self.update(|attributes| attributes.links -= u32::from(node.is_directory()));
-        self.touch();
-        Ok(node)
+    fn get(&self, name: &[u8]) -> Answer<Option<Rc<MemoryNode>>> {
+        self.with_entries(|entries| entries.get(name).cloned())
     }
 
-    /// The opposite of [`take`](Self::take).
-    fn put(&self, name: &[u8], node: Rc<MemoryNode>) -> Answer<()> {
-        self.update(|attributes| attributes.links += u32::from(node.is_directory()));
+    /// Gives a name to another file, or removes it.
+    fn set(&self, name: &[u8], node: Option<Rc<MemoryNode>>) -> Answer<()> {
+        let links = |node: &Option<Rc<MemoryNode>>| u32::from(node.as_ref().is_some_and(|node| node.is_directory()));
+        let old = self.get(name)?;
+        self.update(|attributes| attributes.links = attributes.links + links(&node) - links(&old));
         self.touch();
-        node.update(|_| ());
-        self.with_entries(|entries| drop(entries.insert(name.into(), node)))
+        self.with_entries(|entries| match node {
+            Some(node) => entries.insert(name, node),
+            None => entries.remove(name),
+        })
+    }
+
+    /// Called before it loses a name. Fails for a directory that is not empty.
+    fn drop_link(&self) -> Answer<()> {
+        if self.is_directory() && self.with_entries(|entries| !entries.is_empty())? {
+            return Err(ENOTEMPTY);
+        }
+        self.update(|attributes| attributes.links -= if self.is_directory() { 2 } else { 1 });
+        if let Attributes { links: 0, number, .. } = self.attributes.get() {
+            self.system.linked.borrow_mut().remove(&(number - 1));
+        }
+        Ok(())
     }
 
     fn is_directory(&self) -> bool {
@@ -277,23 +299,16 @@ impl Node for MemoryNode {
     }
 
     fn lookup(&self, name: &[u8]) -> Answer<Rc<dyn Node>> {
-        self.with_entries(|entries| entries.get(name).cloned())?.map(|node| node as Rc<dyn Node>).ok_or(ENOENT)
+        self.get(name)?.map(|node| node as Rc<dyn Node>).ok_or(ENOENT)
     }
 
     fn create(&self, name: &[u8], new: New) -> Answer<Rc<dyn Node>> {
         permit_growth()?;
-        let node = self.system.make(new);
-        let taken = self.with_entries(|entries| match entries.contains_key(name) {
-            true => true,
-            false => entries.insert(name.into(), node.clone()).is_some(),
-        })?;
-        if taken {
+        if self.get(name)?.is_some() {
             return Err(EEXIST);
         }
-        if node.is_directory() {
-            self.update(|attributes| attributes.links += 1);
-        }
-        self.touch();
+        let node = self.system.make(new);
+        self.set(name, Some(node.clone()))?;
         Ok(node)
     }
 
@@ -307,60 +322,41 @@ impl Node for MemoryNode {
             return Err(EXDEV);
         }
         let target = target.this.upgrade().ok_or(ENOENT)?;
-        if self.with_entries(|entries| entries.contains_key(name))? {
+        if self.get(name)?.is_some() {
             return Err(EEXIST);
         }
         target.update(|attributes| attributes.links += 1);
-        self.with_entries(|entries| entries.insert(name.into(), target))?;
-        self.touch();
-        Ok(())
+        self.set(name, Some(target))
     }
 
     fn unlink(&self, name: &[u8], _directory: bool) -> Answer<()> {
         self.permit_removal(name)?;
-        let node = self.with_entries(|entries| entries.get(name).cloned())?.ok_or(ENOENT)?;
-        if node.is_directory() {
-            if node.with_entries(|entries| !entries.is_empty())? {
-                return Err(ENOTEMPTY);
-            }
-            self.update(|attributes| attributes.links -= 1);
-        }
-        node.update(|attributes| attributes.links -= if node.is_directory() { 2 } else { 1 });
-        self.with_entries(|entries| entries.remove(name))?;
-        if let Attributes { links: 0, number, .. } = node.attributes.get() {
-            self.system.linked.borrow_mut().remove(&(number - 1));
-        }
-        self.touch();
-        Ok(())
+        self.get(name)?.ok_or(ENOENT)?.drop_link()?;
+        self.set(name, None)
     }
 
     fn rename(&self, name: &[u8], to: &Rc<dyn Node>, new_name: &[u8], how: RenameMode) -> Answer<()> {
         let to = own(to)?;
         self.permit_removal(name)?;
         to.permit_removal(new_name)?;
-        let is_directory =
-            self.with_entries(|entries| entries.get(name).map(|node| node.is_directory()))?.ok_or(ENOENT)?;
-        let other = match (how, to.with_entries(|entries| entries.contains_key(new_name))?) {
-            (RenameMode::Exchange, _) => Some(to.take(new_name)?),
-            (RenameMode::NoReplace, true) => return Err(EEXIST),
-            (RenameMode::Replace, true) => to.unlink(new_name, is_directory).map(|()| None)?,
-            (_, false) => None,
+        let moved = self.get(name)?.ok_or(ENOENT)?;
+        let exchanged = match (how, to.get(new_name)?) {
+            (RenameMode::Exchange, other) => Some(other.ok_or(ENOENT)?),
+            (RenameMode::NoReplace, Some(_)) => return Err(EEXIST),
+            (RenameMode::Replace, Some(replaced)) => replaced.drop_link().map(|()| None)?,
+            (_, None) => None,
         };
-        to.put(new_name, self.take(name)?)?;
-        other.map_or(Ok(()), |other| self.put(name, other))
+        exchanged.iter().chain([&moved]).for_each(|node| node.update(|_| ()));
+        self.set(name, exchanged)?;
+        to.set(new_name, Some(moved))
     }
 
-    fn entries(&self) -> Answer<Vec<Entry>> {
-        self.with_entries(|entries| {
-            let entry = |name: &[u8], node: &MemoryNode| {
-                let attributes = node.attributes.get();
-                Entry { name: name.to_vec(), number: attributes.number, kind: attributes.mode & TYPE }
-            };
-            if !frames::has_room(entries.keys().map(|name| 3 * size_of::<Entry>() + name.len()).sum::<usize>() as u64) {
-                return Err(ENOMEM);
-            }
-            Ok(entries.iter().map(|(name, node)| entry(name, node)).collect())
-        })?
+    fn entries_from(&self, position: u64, wanted: usize) -> Answer<Vec<Positioned>> {
+        let entry = |(name, node, next): (&[u8], &Rc<MemoryNode>, u64)| {
+            let attributes = node.attributes.get();
+            (Entry { name: name.to_vec(), number: attributes.number, kind: attributes.mode & TYPE }, next)
+        };
+        self.with_entries(|entries| entries.starting_at(position).take(wanted).map(entry).collect())
     }
 
     fn target(&self) -> Answer<Vec<u8>> {

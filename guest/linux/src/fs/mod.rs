@@ -2,9 +2,11 @@
 
 mod dentry;
 pub mod disk;
+mod entries;
 pub mod files;
 pub mod group_commit;
 pub mod image;
+mod inode_cache;
 pub mod locks;
 pub mod memory;
 pub mod named;
@@ -22,10 +24,12 @@ use core::ops::Range;
 pub use lockstep_ext4::{Condition, RenameMode};
 
 pub use self::dentry::Dentry;
+use lockstep_heap::TryGrow;
+
 use crate::clock;
-use crate::errno::{Answer, EINVAL, ENOTDIR, EOPNOTSUPP, EPERM, EROFS};
-use crate::memory::MappedFile;
+use crate::errno::{Answer, EINVAL, ENOMEM, ENOTDIR, EOPNOTSUPP, EPERM, EROFS};
 use crate::memory::pages::Pages;
+use crate::memory::{MappedFile, frames};
 
 /// The bits of a mode that contain a file's type.
 pub const TYPE: u32 = 0o170000;
@@ -160,6 +164,13 @@ pub struct Entry {
 /// An entry, and the position after it. Positions ascend, but names with equal hashes share one.
 pub type Positioned = (Entry, u64);
 
+/// The position after `.` and `..`, in file systems that do not [list](Node::lists_dots) them.
+pub const AFTER_DOTS: u64 = 2;
+
+fn is_dots(name: &[u8]) -> bool {
+    matches!(name, b"." | b"..")
+}
+
 /// A file of any type in a file system. Operations that the type does not support fail.
 pub trait Node {
     /// For file systems that need the concrete type of their nodes.
@@ -192,12 +203,26 @@ pub trait Node {
     }
     /// Directory: all entries except `.` and `..`.
     fn entries(&self) -> Answer<Vec<Entry>> {
+        let (mut all, mut position) = (Vec::new(), 0);
+        loop {
+            let part = self.entries_from(position, 256)?;
+            let Some(&(_, next)) = part.last() else { return Ok(all) };
+            position = next;
+            // The caller needs room to convert the list.
+            if all.try_grow(part.len()).is_err() || !frames::has_room(size_of_val(&all[..]) as u64) {
+                return Err(ENOMEM);
+            }
+            all.extend(part.into_iter().map(|(entry, _)| entry).filter(|entry| !is_dots(&entry.name)));
+        }
+    }
+    /// Directory: some entries from a position on; none at the end. Their `wanted` number is a hint. Positions stay valid
+    /// when names change.
+    fn entries_from(&self, _position: u64, _wanted: usize) -> Answer<Vec<Positioned>> {
         Err(ENOTDIR)
     }
-    /// Directory: some entries from a position on, including `.` and `..`; none at the end. `None`: the file system
-    /// has no positions that stay valid when names change.
-    fn entries_from(&self, _position: u64) -> Option<Answer<Vec<Positioned>>> {
-        None
+    /// Directory: whether those entries include `.` and `..`.
+    fn lists_dots(&self) -> bool {
+        false
     }
     /// Symbolic link: its target.
     fn target(&self) -> Answer<Vec<u8>> {

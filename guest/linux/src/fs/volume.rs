@@ -6,7 +6,6 @@
 //! Many programs replace a file without a sync: by a rename, or by a truncation. As with ext4's `auto_da_alloc`, the new
 //! contents are then written before the next commit, so that a crash does not leave the file empty.
 
-use alloc::collections::BTreeMap;
 use alloc::rc::{Rc, Weak};
 use alloc::vec;
 use alloc::vec::Vec;
@@ -16,14 +15,17 @@ use core::ops::Range;
 use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use lockstep_ext4::{Changes, Error, FileSystem, LOST_AND_FOUND, ROOT, RenameMode};
+use lockstep_heap::for_cache;
 use lockstep_runtime::report;
 use lockstep_runtime::single::Single;
 
+use super::inode_cache::InodeCache;
 use super::{
-    Attributes, Change, Condition, Dentry, Entry, Extended, New, Node, Positioned, Space, TYPE, group_commit, mode,
+    Attributes, Change, Condition, Dentry, Entry, Extended, New, Node, Positioned, Space, TYPE, group_commit, is_dots,
+    mode,
 };
 use crate::clock;
-use crate::errno::{Answer, EINVAL, EIO, ENOMEM, ENOSPC, EXDEV, Errno};
+use crate::errno::{Answer, EINVAL, EIO, ENOSPC, EXDEV, Errno};
 use crate::fs::disk::{self, Disk, FailedInodes};
 use crate::memory::frames::{self, PAGE};
 use crate::memory::pages::{self, Pages, Source, Store, Stored, Waiting};
@@ -37,7 +39,7 @@ const LAST_WRITE_BACK_NS: u64 = 50_000_000;
 const READ_AHEAD: u64 = 64;
 /// Maximum number of pages in one read.
 const MOST_READ: u64 = 64;
-/// Fewer cached files than this stay even when memory is short.
+/// So many cached files stay even when memory is short.
 const MIN_CACHED_FILES: usize = 4096;
 /// Each write-back visits all cached files.
 const MAX_CACHED_FILES: usize = 128 << 10;
@@ -55,7 +57,7 @@ pub struct Volume {
     hides_lost_and_found: Cell<bool>,
     system: Lock<System>,
     /// The files that were accessed, by inode.
-    nodes: RefCell<BTreeMap<u32, Rc<VolumeNode>>>,
+    nodes: RefCell<InodeCache<Rc<VolumeNode>>>,
     /// Files without a name. Their space is freed when they are closed.
     unlinked: RefCell<Vec<u32>>,
     /// Files that were emptied, written again and closed, and whose new contents are not on the disk yet.
@@ -96,7 +98,7 @@ pub fn mount(disk: Disk, place: &Rc<Dentry>, read_only: bool) -> Answer<Rc<Volum
         read_only,
         hides_lost_and_found: Cell::new(false),
         system: Lock::new(system),
-        nodes: RefCell::default(),
+        nodes: RefCell::new(InodeCache::new()),
         unlinked: RefCell::default(),
         rewritten: RefCell::default(),
         failed,
@@ -129,19 +131,22 @@ pub fn write_back() {
     }
 }
 
-/// Frees cached pages and files that can be read from the disk again.
-pub fn reclaim() {
-    let Some(volumes) = VOLUMES.try_borrow_mut() else { return };
-    for nodes in volumes.iter().filter_map(|volume| volume.nodes.try_borrow().ok()) {
-        nodes.values().filter_map(|node| node.pages.as_ref()).for_each(|pages| pages.evict());
-    }
-    for mut nodes in volumes.iter().filter_map(|volume| volume.nodes.try_borrow_mut().ok()) {
-        if nodes.len() >= MIN_CACHED_FILES {
-            // Rewriting a program again would take more memory than this frees.
-            let is_program = |node: &VolumeNode| node.pages.as_ref().is_some_and(|pages| pages.has_derived());
-            nodes.retain(|_, node| node.is_used() || node.is_needed() || is_program(node));
+/// Frees cached pages that can be read from the disk again, and metadata too unless that leaves much memory free. Returns
+/// false if some pages were borrowed.
+pub fn reclaim() -> bool {
+    let Some(volumes) = VOLUMES.try_borrow_mut() else { return false };
+    let mut is_complete = true;
+    for nodes in volumes.iter().map(|volume| volume.nodes.try_borrow()) {
+        is_complete &= nodes.is_ok();
+        for pages in nodes.iter().flat_map(|nodes| nodes.after(0)).filter_map(|node| node.pages.as_ref()) {
+            is_complete &= pages.evict();
         }
     }
+    let (free, total) = frames::usage();
+    if is_complete && free < total / 8 {
+        volumes.iter().for_each(|volume| volume.shrink_metadata());
+    }
+    is_complete
 }
 
 /// Writes everything back, and unmounts the file systems, so that they need no recovery.
@@ -233,8 +238,17 @@ impl Volume {
         system
     }
 
+    /// Evicts the older half of the files, and the file system's blocks that were not used recently.
+    fn shrink_metadata(&self) {
+        self.system.if_unlocked(System::shrink_cache);
+        let Ok(mut nodes) = self.nodes.try_borrow_mut() else { return };
+        let limit = MIN_CACHED_FILES.max(if frames::is_exhausted() { 0 } else { nodes.len() / 2 });
+        // Rewriting a program again would take more memory than this frees.
+        nodes.shrink_to(limit, |node| node.is_pinned() || node.pages.as_ref().is_some_and(|pages| pages.has_derived()));
+    }
+
     fn cached(&self, number: u32) -> Option<Rc<VolumeNode>> {
-        self.nodes.borrow().get(&number).cloned()
+        self.nodes.borrow().get(number).cloned()
     }
 
     fn change(&self) {
@@ -247,12 +261,12 @@ impl Volume {
     fn release_unlinked(&self, system: &mut System, all: bool) {
         let unlinked = self.unlinked.take();
         for number in unlinked {
-            let used = self.nodes.borrow().get(&number).is_some_and(|node| node.is_used());
+            let used = self.nodes.borrow().get(number).is_some_and(|node| node.is_used());
             if (used && !all) || system.waits_for_space() {
                 self.unlinked.borrow_mut().push(number);
                 continue;
             }
-            let node = self.nodes.borrow_mut().remove(&number);
+            let node = self.nodes.borrow_mut().remove(number);
             drop(node);
             self.failed.borrow_mut().remove(&number);
             match system.release(number) {
@@ -265,11 +279,11 @@ impl Volume {
 
     /// The node for this inode.
     fn node(self: &Rc<Self>, system: &mut System, number: u32) -> Answer<Rc<VolumeNode>> {
-        if let Some(known) = self.nodes.borrow().get(&number) {
+        if let Some(known) = self.nodes.borrow_mut().touch(number) {
             return Ok(known.clone());
         }
         let attributes = self.attributes(system, number)?;
-        let node = Rc::new_cyclic(|this: &Weak<VolumeNode>| {
+        let make = |this: &Weak<VolumeNode>| {
             let stored = Stored::new(this.clone());
             let regular = attributes.mode & TYPE == mode::REGULAR;
             VolumeNode {
@@ -281,13 +295,10 @@ impl Volume {
                 pages: regular.then(|| Rc::new(Pages::new(Source::Stored(stored, attributes.size)))),
                 error: Cell::new(None),
             }
-        });
-        let mut nodes = self.nodes.borrow_mut();
+        };
+        let node = for_cache(|| Rc::new_cyclic(make));
         let limit = (frames::usage().1 as usize / PAGES_PER_CACHED_FILE).clamp(MIN_CACHED_FILES, MAX_CACHED_FILES);
-        if nodes.len() >= limit && nodes.len().is_power_of_two() {
-            nodes.retain(|_, node| node.is_used() || node.is_needed());
-        }
-        nodes.insert(number, node.clone());
+        self.nodes.borrow_mut().insert(number, node.clone(), limit.next_power_of_two(), VolumeNode::is_pinned);
         Ok(node)
     }
 
@@ -316,10 +327,12 @@ impl Volume {
             let _ = system.commit();
         }
         drop(system);
-        let nodes: Vec<Rc<VolumeNode>> =
-            self.nodes.borrow().values().filter(|node| node.is_used() || node.is_needed()).cloned().collect();
-        let mut mapped = false;
-        for node in nodes {
+        let pinned_after = |inode| self.nodes.borrow().after(inode).find(|node| node.is_pinned()).cloned();
+        let (mut last, mut mapped) = (0, false);
+        // Files with higher numbers are new, and a program may create them as fast as they are written.
+        let highest = self.nodes.borrow().after(0).next_back().map_or(0, |node| node.number);
+        while let Some(node) = pinned_after(last).filter(|node| node.number <= highest) {
+            last = node.number;
             mapped |= node.pages.as_ref().is_some_and(|pages| pages.look_at_mapped());
             if node.must_be_written() {
                 node.write_most_back();
@@ -368,10 +381,6 @@ pub(super) fn new_inode(new: &New) -> Answer<lockstep_ext4::New<'_>> {
         _ => return Err(EINVAL),
     };
     Ok(lockstep_ext4::New { node, permissions: (new.mode & !TYPE) as u16, uid: new.user, gid: new.group })
-}
-
-fn is_dots(name: &[u8]) -> bool {
-    matches!(name, b"." | b"..")
 }
 
 /// Whether this is a directory with no other names than these.
@@ -424,6 +433,11 @@ impl VolumeNode {
             || self.pages.as_ref().is_some_and(|pages| pages.may_have_mapped_writes())
             || self.error.get().is_some()
             || self.attributes.get().links == 0
+    }
+
+    /// Whether it must stay in the cache.
+    fn is_pinned(self: &Rc<Self>) -> bool {
+        self.is_used() || self.is_needed()
     }
 
     /// Updates the attributes after an operation has changed them on the disk.
@@ -651,23 +665,12 @@ impl Node for VolumeNode {
         Ok(())
     }
 
-    fn entries(&self) -> Answer<Vec<Entry>> {
-        let mut system = self.volume.lock();
-        let (mut all, mut position) = (Vec::new(), 0);
-        loop {
-            let part = self.read_directory(&mut system, position)?;
-            let Some(&(_, next)) = part.last() else { return Ok(all) };
-            position = next;
-            // The caller needs room to convert the list.
-            if all.try_reserve(part.len()).is_err() || !frames::has_room(size_of_val(&all[..]) as u64) {
-                return Err(ENOMEM);
-            }
-            all.extend(part.into_iter().map(|(entry, _)| entry).filter(|entry| !is_dots(&entry.name)));
-        }
+    fn entries_from(&self, position: u64, _wanted: usize) -> Answer<Vec<Positioned>> {
+        self.read_directory(&mut self.volume.lock(), position)
     }
 
-    fn entries_from(&self, position: u64) -> Option<Answer<Vec<Positioned>>> {
-        Some(self.read_directory(&mut self.volume.lock(), position))
+    fn lists_dots(&self) -> bool {
+        true
     }
 
     fn target(&self) -> Answer<Vec<u8>> {

@@ -8,6 +8,7 @@ use core::cell::{Cell, RefCell};
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use linux_raw_sys::general::{CAP_SYS_ADMIN, CAP_SYS_RESOURCE};
+use lockstep_heap::TryGrow;
 
 use super::sysv::{self, Kind, NO_WAIT, Object, Table, now_s, pair};
 use crate::errno::{Answer, E2BIG, EAGAIN, EIDRM, EINVAL, ENOMEM, ENOMSG, ENOSYS, Errno};
@@ -108,7 +109,7 @@ pub fn send(id: u32, at: u64, bytes: u64, flags: u32) -> Answer {
         if (queue.bytes.get() + bytes).max(queue.count() + 1) > queue.capacity.get() {
             return Err(EAGAIN);
         }
-        queue.messages.borrow_mut().try_reserve(1).map_err(|_| ENOMEM)?;
+        queue.messages.borrow_mut().try_grow(1).map_err(|_| ENOMEM)?;
         queue.messages.borrow_mut().push_back((kind, core::mem::take(&mut text)));
         queue.bytes.update(|sum| sum + bytes);
         queue.sender.set((process::current().id, now_s()));

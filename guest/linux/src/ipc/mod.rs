@@ -9,13 +9,15 @@ pub mod sysv;
 
 use alloc::vec::Vec;
 
+use lockstep_heap::TryGrow;
+
 use crate::errno::{Answer, ENOMEM};
 use crate::memory::frames;
 
 /// A copy of a message, unless memory is short.
 fn keep(bytes: &[u8]) -> Answer<Vec<u8>> {
     let mut copy = Vec::new();
-    if !frames::has_room(bytes.len() as u64) || copy.try_reserve_exact(bytes.len()).is_err() {
+    if !frames::has_room(bytes.len() as u64) || copy.try_grow_exact(bytes.len()).is_err() {
         return Err(ENOMEM);
     }
     copy.extend_from_slice(bytes);

@@ -10,6 +10,7 @@ use linux_raw_sys::general::{
     CAP_SYS_RESOURCE, O_ACCMODE, O_DIRECT, O_NONBLOCK, O_RDONLY, O_WRONLY, POLLERR, POLLHUP, POLLIN, POLLOUT,
 };
 use linux_raw_sys::ioctl::FIONREAD;
+use lockstep_heap::TryGrow;
 use lockstep_runtime::single::Single;
 
 use crate::errno::{Answer, EAGAIN, EBUSY, EINVAL, EMSGSIZE, ENOMEM, ENOTTY, ENXIO, EPERM, EPIPE};
@@ -224,7 +225,7 @@ impl End {
         let length = from.len().min(room);
         // A shell must be able to clean up when memory is short, so the first page is not refused.
         let grows = bytes.len() + length > bytes.capacity().max(ATOMIC);
-        if grows && !frames::has_room(0) || bytes.try_reserve(length).is_err() {
+        if grows && !frames::has_room(0) || bytes.try_grow(length).is_err() {
             return Err(ENOMEM);
         }
         if let Some(messages) = &self.pipe.messages {

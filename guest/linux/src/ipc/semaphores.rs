@@ -9,6 +9,7 @@ use alloc::vec::Vec;
 use core::cell::{Cell, RefCell};
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use lockstep_heap::TryGrow;
 use lockstep_runtime::safepoint;
 
 use super::sysv::{self, Kind, NO_WAIT, Object, Table, now_s, pair};
@@ -106,6 +107,10 @@ impl Set {
             }
             let undone = if flags & UNDO == 0 { 0 } else { change };
             *adjustment = adjustment.checked_sub(undone).filter(|_| *value <= HIGHEST_VALUE).ok_or(ERANGE)?;
+        }
+        // One call may serve thousands of waiting requests.
+        if request.undo != 0 && !frames::admits(0) {
+            return Err(ENOMEM);
         }
         for (index, (value, adjustment)) in new {
             self.semaphores[usize::from(index)].set(Semaphore { value, process: request.process });
@@ -229,7 +234,7 @@ pub fn get(key: u32, count: u32, flags: u32) -> Answer {
         match count {
             0 => return Err(EINVAL),
             _ if TOTAL.load(Relaxed) + count > in_all => return Err(ENOSPC),
-            _ if !frames::has_room(8 * count) || semaphores.try_reserve(count as usize).is_err() => return Err(ENOMEM),
+            _ if !frames::has_room(8 * count) || semaphores.try_grow(count as usize).is_err() => return Err(ENOMEM),
             _ => semaphores.resize(count as usize, Cell::default()),
         }
         TOTAL.fetch_add(count, Relaxed);

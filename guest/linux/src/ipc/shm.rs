@@ -170,16 +170,17 @@ pub fn attach(id: u32, address: u64, flags: u32) -> Answer {
 /// `shmdt`. Leaves alone what the program has mapped over parts of the segment.
 pub fn detach(address: u64) -> Answer {
     let memory = memory::current();
-    let parts = |segment: &Segment| -> Vec<(u64, u64)> {
+    let next_part = |segment: &Segment, from: u64| {
         let belongs =
             |(start, area): &(u64, &Area)| segment.offset_of(area).is_some_and(|at| start.wrapping_sub(at) == address);
-        memory.borrow().areas().filter(belongs).map(|(start, area)| (start, area.end - start)).collect()
+        memory.borrow().areas_in(&(from..u64::MAX)).find(belongs).map(|(start, area)| start..area.end)
     };
-    let mapped = segments().all().into_iter().filter(|segment| segment.last_process.get() != 0);
-    let (parts, segment) = mapped.map(|it| (parts(&it), it)).find(|(parts, _)| !parts.is_empty()).ok_or(EINVAL)?;
+    let mut mapped = segments().all().into_iter().filter(|segment| segment.last_process.get() != 0);
+    let segment = mapped.find(|segment| next_part(segment, 0).is_some()).ok_or(EINVAL)?;
     segment.last_process.set(process::current().id);
     segment.detached_s.set(now_s());
-    parts.into_iter().try_for_each(|(start, bytes)| memory.borrow_mut().unmap(start, bytes)).map(|()| 0)
+    let mut parts = core::iter::successors(next_part(&segment, 0), |part| next_part(&segment, part.end));
+    parts.try_for_each(|part| memory.borrow_mut().unmap(part.start, part.end - part.start)).map(|()| 0)
 }
 
 /// `shmctl`

@@ -10,13 +10,12 @@ use core::ops::Deref;
 use core::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use linux_raw_sys::general::{CAP_IPC_OWNER, CAP_SYS_ADMIN};
-use lockstep_runtime::safepoint;
 use lockstep_runtime::single::Single;
 
 use crate::clock;
 use crate::errno::{Answer, EACCES, EEXIST, EINVAL, ENOENT, ENOMEM, ENOSPC};
 use crate::fs::READ;
-use crate::memory::{frames, user};
+use crate::memory::{fallible, frames, user};
 use crate::process::credentials;
 
 /// `IPC_PRIVATE`: a new object that has no key.
@@ -143,10 +142,7 @@ impl<T: Kind> Table<T> {
 
     /// Its file in `/proc/sysvipc`.
     pub fn list(&self, title: &str, line: impl Fn(Rc<Object<T>>) -> String) -> Answer<String> {
-        self.all().into_iter().map(line).try_fold(String::from(title), |mut all, line| {
-            safepoint();
-            all.try_reserve(line.len()).map(|()| all + &line).map_err(|_| ENOMEM)
-        })
+        fallible::text(title, self.all().into_iter().map(line))
     }
 
     fn at(&self, index: u32) -> Answer<Rc<Object<T>>> {

@@ -1,9 +1,11 @@
 //! Physical memory: page frames for programs, files, page tables and the kernel's heap. The kernel reaches all of it
 //! through the direct map, in every address space.
 //!
-//! The heap prefers the *kernel's zone*, which programs get last. It never takes the RAM above the root image, which
-//! devices cannot reach. Programs must leave a *reserve* of empty blocks in the rest: the kernel cannot go on when one of
-//! its small allocations fails.
+//! The heap prefers the *kernel's zone*, which programs get last. Programs must leave it a *reserve* of frames, because
+//! the kernel cannot go on when an infallible allocation fails. Only the disk needs consecutive frames, and has a zone of
+//! its own for when there are none.
+
+use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use lockstep_abi::pv::{DISCARD, DISCARD_MOST_PAGES};
 use lockstep_abi::root_image;
@@ -12,6 +14,7 @@ use lockstep_runtime::{memory, pv};
 
 use crate::arch::entry;
 use crate::memory::zone::{BLOCK, BLOCK_BYTES, Zone};
+use crate::memory::{heap, injection, window};
 
 /// Bytes of a page.
 pub const PAGE: u64 = 4096;
@@ -31,10 +34,12 @@ struct Pool {
     high: Zone,
     /// The RAM between the kernel's image and the devices.
     kernel: Zone,
-    /// Empty blocks that are kept for the heap.
-    reserve: u64,
+    /// See [`take_for_device`]. It counts neither as used nor as free.
+    dma: Zone,
+    /// The frames of the [reserve](Self::reserve) while the heap is small.
+    min_reserve: u64,
     /// See [`init`].
-    reclaim: fn(),
+    reclaim: fn() -> bool,
     /// Memory has been short since `reclaim` was last called, so that another call would hardly help.
     is_reclaimed: bool,
     /// The fewest idle blocks since the last call of [`unneeded`].
@@ -45,14 +50,20 @@ static POOL: Single<Pool> = Single::new(Pool {
     low: Zone::none(),
     high: Zone::none(),
     kernel: Zone::none(),
-    reserve: 0,
-    reclaim: || (),
+    dma: Zone::none(),
+    min_reserve: 0,
+    reclaim: || true,
     is_reclaimed: false,
     least_idle: 0,
 });
 
+static TABLES: AtomicU64 = AtomicU64::new(0);
+
 /// The loader's structures are below this address.
 const LOW: u64 = 1 << 20;
+const DMA_END: u64 = LOW + 4 * BLOCK_BYTES;
+/// The reserve for each small object of the heap: enough for a list of wide pointers to all of them while it doubles.
+const RESERVE_PER_OBJECT: u64 = 48;
 const RAM: u32 = 1;
 /// Freeing cached pages counts as a success if it leaves room for this many frames. That is more than a system call
 /// loads at once, so it cannot evict its own pages for ever.
@@ -71,8 +82,10 @@ pub fn root_image() -> Option<(u64, u64)> {
 }
 
 /// Takes all RAM except that from the kernel's image up to the address `unused`. `reclaim` releases cached pages. It is
-/// called when memory gets short, at any allocation.
-pub(super) fn init(unused: u64, reclaim: fn()) {
+/// called when memory gets short, at any allocation, and returns false if it has skipped a cache that is borrowed.
+pub(super) fn init(unused: u64, reclaim: fn() -> bool) {
+    let ends = ram().map(|(_, end)| end).chain(root_image().map(|(start, bytes)| start + bytes));
+    window::init(ends.max().unwrap_or(0));
     let block_down = |address: u64| address - address % BLOCK_BYTES;
     let low_end = block_down(memory::physical(entry::image_start()));
     let mut tables = DIRECT_MAP + unused;
@@ -83,10 +96,10 @@ pub(super) fn init(unused: u64, reclaim: fn()) {
     // SAFETY: the RAM between `unused` and the kernel's zone was never used.
     let mut zone = |start, end| unsafe { Zone::new(start, block_down(end), &mut tables) };
     let pool = &mut *POOL.borrow_mut();
-    (pool.low, pool.kernel) = (zone(LOW, low_end), zone(kernel_start, kernel_end));
+    (pool.dma, pool.low, pool.kernel) = (zone(LOW, DMA_END), zone(DMA_END, low_end), zone(kernel_start, kernel_end));
     pool.high = high.map_or(Zone::none(), |(start, end)| zone(start, end));
     pool.reclaim = reclaim;
-    pool.reserve = (pool.total() / BLOCK / 64).clamp(32, 256);
+    pool.min_reserve = (pool.total() / BLOCK / 64).clamp(32, 256) * BLOCK;
 }
 
 impl Pool {
@@ -98,43 +111,60 @@ impl Pool {
         self.low.idle + self.high.idle + self.kernel.idle
     }
 
-    /// The number of empty blocks that the heap can use.
-    fn empty(&self) -> u64 {
-        self.low.empty + self.kernel.empty
+    fn free(&self) -> u64 {
+        self.low.free + self.high.free + self.kernel.free
     }
 
-    /// The number of free frames if `kept` blocks are reserved.
-    fn available(&self, kept: u64) -> u64 {
-        self.low.free + self.high.free + self.kernel.free - self.empty().min(kept) * BLOCK
+    /// The number of frames that are kept for the heap.
+    fn reserve(&self) -> u64 {
+        self.min_reserve.max(self.min_reserve / 2 + heap::objects() * RESERVE_PER_OBJECT / PAGE)
+    }
+
+    /// The number of free frames beyond the reserve.
+    fn available(&self) -> u64 {
+        self.free().saturating_sub(self.reserve())
+    }
+
+    /// Whether so many empty blocks can be spared. The last ones are used last, because they save the heap its window.
+    fn can_spare(&self, blocks: u64) -> bool {
+        self.low.empty + self.kernel.empty >= self.min_reserve / BLOCK + blocks
     }
 
     /// Whether memory will not be short after this many more frames.
     fn has_room(&self, frames: u64) -> bool {
-        let margin = self.reserve * BLOCK / 2;
-        self.available(self.reserve) >= frames.saturating_add(margin) && self.empty() >= self.reserve
+        self.available() >= frames.saturating_add(self.min_reserve / 2)
     }
 
     /// The zone of a frame, and its number there. `None`: it is never freed.
     fn zone_of(&mut self, address: u64) -> Option<(&mut Zone, u64)> {
-        let zones = [&mut self.low, &mut self.kernel, &mut self.high];
+        let zones = [&mut self.low, &mut self.kernel, &mut self.high, &mut self.dma];
         zones.into_iter().find_map(|zone| zone.number(address).map(|number| (zone, number)))
     }
 
-    /// Takes a free frame, and leaves `kept` empty blocks. Returns whether it is zero.
-    fn take(&mut self, kept: u64) -> Option<(Frame, bool)> {
-        let empty = self.empty();
-        let Pool { low, high, kernel, reserve, .. } = self;
+    /// Takes a free frame, also from the reserve. Returns whether it is zero.
+    fn take(&mut self) -> Option<(Frame, bool)> {
+        let is_ample = self.can_spare(1);
+        let Pool { low, high, kernel, .. } = self;
         let has = |zone: &Zone, in_empty: bool| zone.free > if in_empty { 0 } else { zone.empty * BLOCK };
         let has_any = |in_empty| has(low, in_empty) || has(high, true) || has(kernel, in_empty);
-        let in_empty = empty > *reserve || empty > kept && !has_any(false);
+        let in_empty = is_ample || !has_any(false);
         let (number, zone) = match () {
-            () if has(low, in_empty) => (low.find_lowest(1, 1, in_empty)?, low),
-            () if has(high, true) => (high.find_lowest(1, 1, true)?, high),
+            () if has(low, in_empty) => (low.find_lowest(1, in_empty)?, low),
+            () if has(high, true) => (high.find_lowest(1, true)?, high),
             // The heap grows from the other end.
             () => (kernel.find_highest(in_empty)?, kernel),
         };
         zone.users[number as usize] = 1;
         Some((Frame(zone.start + number * PAGE), zone.take(number, 1)))
+    }
+
+    /// Takes consecutive frames that devices can reach, and returns the first.
+    fn take_run(&mut self, count: u64) -> Option<Frame> {
+        let blocks = count.div_ceil(BLOCK);
+        let is_ample = self.can_spare(blocks);
+        let mut in_either =
+            |in_empty| self.kernel.take_run(count, in_empty).or_else(|| self.low.take_run(count, in_empty));
+        in_either(is_ample).or_else(|| in_either(blocks == 1)).map(Frame)
     }
 }
 
@@ -157,76 +187,97 @@ pub fn reclaim() {
     pool.is_reclaimed = true;
     let reclaim = pool.reclaim;
     drop(pool);
-    reclaim();
+    let is_complete = reclaim();
+    POOL.borrow_mut().is_reclaimed = is_complete;
 }
 
 /// The number of free frames, and of all frames.
 pub fn usage() -> (u64, u64) {
     let pool = POOL.borrow_mut();
-    (pool.available(pool.reserve), pool.total())
+    (pool.available(), pool.total())
 }
 
 /// The number of frames in use.
 pub fn used() -> u64 {
     let pool = POOL.borrow_mut();
-    pool.total() - pool.available(0)
+    pool.total() - pool.free()
+}
+
+/// The number of frames that are page tables.
+pub fn tables() -> u64 {
+    TABLES.load(Relaxed)
 }
 
 /// Whether memory is short. Then whatever keeps memory for long should be refused: a new connection, more buffer space,
 /// a queued message. Small allocations still succeed. This costs a few nanoseconds.
 pub fn is_short() -> bool {
-    !POOL.borrow_mut().has_room(0)
+    !POOL.borrow_mut().has_room(0) || injection::fails()
 }
 
 /// Whether so little memory is left that processes must give up some.
 pub fn is_exhausted() -> bool {
-    let pool = POOL.borrow_mut();
-    pool.available(pool.reserve) == 0 || pool.empty() < pool.reserve / 2
+    POOL.borrow_mut().available() == 0
+}
+
+/// Whether the pool passes a test. Frees cached pages if that is necessary.
+fn satisfies(test: impl Fn(&Pool) -> bool) -> bool {
+    let passes = || test(&POOL.borrow_mut());
+    passes() || {
+        reclaim();
+        passes()
+    }
 }
 
 /// Whether memory will not be short after this many more bytes. Frees cached pages if that is necessary.
 pub fn has_room(bytes: u64) -> bool {
-    let fits = || POOL.borrow_mut().has_room(bytes.div_ceil(PAGE));
-    fits() || {
-        reclaim();
-        fits()
-    }
+    !injection::fails() && satisfies(|pool| pool.has_room(bytes.div_ceil(PAGE)))
+}
+
+/// Whether the kernel may take this many bytes for work that can fail. Small amounts may come from a part of the
+/// reserve, so that programs still run while memory is short.
+pub fn admits(bytes: u64) -> bool {
+    let lent = |pool: &Pool| if bytes <= BLOCK_BYTES { pool.min_reserve / 2 } else { 0 };
+    !injection::fails() && satisfies(|pool| pool.free() + lent(pool) >= pool.reserve() + bytes.div_ceil(PAGE))
 }
 
 /// Whether files in RAM may grow. They stop early enough that a program which removes them can still start.
 pub fn has_room_for_files() -> bool {
     const MARGIN: u64 = 16 << 20;
-    has_room(MARGIN) && {
-        let pool = POOL.borrow_mut();
-        (pool.low.free + pool.kernel.free) * PAGE > pool.reserve * BLOCK_BYTES + MARGIN
-    }
+    has_room(MARGIN)
 }
 
-/// Takes `count` consecutive frames for the heap, from a multiple of `alignment` frames on. Returns their virtual
-/// address. Up to a block, they may come from the reserve.
-pub(super) fn take_for_heap(count: u64, alignment: u64) -> Option<u64> {
-    allocate(|Pool { low, kernel, reserve, .. }| {
-        let blocks = count.div_ceil(BLOCK);
-        let find = |zone: &Zone, in_empty: bool| match blocks {
-            1 => zone.find_lowest(count, alignment, in_empty),
-            _ => in_empty.then(|| zone.find_blocks(blocks))?,
-        };
-        let is_ample = low.empty + kernel.empty >= *reserve + blocks;
-        let in_either = |in_empty| {
-            find(kernel, in_empty).map(|first| (first, false)).or_else(|| Some((find(low, in_empty)?, true)))
-        };
-        let (first, is_low) = in_either(is_ample).or_else(|| in_either(blocks == 1))?;
-        let zone = if is_low { low } else { kernel };
-        zone.take(first, count);
-        Some(DIRECT_MAP + zone.start + first * PAGE)
+/// Takes `count` consecutive frames for the heap, also from the reserve. Returns their virtual address. The first one
+/// keeps `tag` in place of its number of users.
+pub(super) fn take_for_heap(count: u64, tag: u32) -> Option<u64> {
+    allocate(|pool| {
+        let run = if injection::fails() { None } else { pool.take_run(count) };
+        let first = run.or_else(|| (count == 1).then(|| Some(pool.take()?.0))?)?;
+        let (zone, number) = pool.zone_of(first.0)?;
+        zone.users[number as usize] = tag;
+        Some(first.data() as u64)
     })
 }
 
-/// Frees frames of [`take_for_heap`].
-pub(super) fn release_from_heap(address: u64, count: u64) {
+/// The same for the buffer of a device, with the tag 0. Up to a block, this fails only while other such buffers exist.
+pub(super) fn take_for_device(count: u64) -> Option<u64> {
+    allocate(|pool| {
+        let run = if pool.available() < count || injection::fails() { None } else { pool.take_run(count) };
+        Some(run.or_else(|| pool.dma.take_run(count, true).map(Frame))?.data() as u64)
+    })
+}
+
+/// Lets `with` take up to `count` frames with any contents, also from the reserve. It must not allocate otherwise.
+pub(super) fn take_scattered<T>(count: u64, with: impl FnOnce(&mut dyn FnMut() -> Frame) -> Option<T>) -> Option<T> {
+    satisfies(|pool| pool.free() >= count)
+        .then(|| allocate(|pool| with(&mut || pool.take().expect("enough frames are free").0)))?
+}
+
+/// Frees frames of [`take_for_heap`] or [`take_for_device`], and returns their tag.
+pub(super) fn release_from_heap(address: u64, count: u64) -> u32 {
     let pool = &mut *POOL.borrow_mut();
     let (zone, first) = pool.zone_of(address % DIRECT_MAP_BYTES).expect("the heap has taken it");
     zone.release(first, count);
+    core::mem::take(&mut zone.users[first as usize])
 }
 
 /// Whether the host has memory for many free frames.
@@ -268,10 +319,22 @@ impl Frame {
         Some(if is_zero { frame } else { frame.cleared() })
     }
 
-    /// A frame for a page table. It is always written: it may have been a table before the host discarded it, and KVM's
-    /// shadow of that table follows only the guest's own writes.
+    /// A frame for a page table.
     pub fn table() -> Option<Self> {
-        Some(Self::take()?.0.cleared())
+        Some(Self::take()?.0.into_table())
+    }
+
+    /// Makes a new frame a page table. It is always written: it may have been a table before the host discarded it, and
+    /// KVM's shadow of that table follows only the guest's own writes.
+    pub(super) fn into_table(self) -> Self {
+        TABLES.fetch_add(1, Relaxed);
+        self.cleared()
+    }
+
+    /// Frees a page table.
+    pub(super) fn release_table(self) {
+        TABLES.fetch_sub(1, Relaxed);
+        self.release();
     }
 
     /// A frame with the contents of another one.
@@ -283,17 +346,14 @@ impl Frame {
         Some(frame)
     }
 
-    /// A frame with any contents for a large allocation of the heap. It may take half of the reserve.
-    pub(super) fn for_heap() -> Option<Self> {
-        allocate(|pool| pool.take(pool.reserve / 2)).map(|(frame, _)| frame)
-    }
-
-    /// Takes a frame for a program, and returns whether it is zero. It may take a quarter of the reserve, so that the
+    /// Takes a frame for a program, and returns whether it is zero. It may take a part of the reserve, so that the
     /// current system call or fault ends before a process is killed.
     fn take() -> Option<(Self, bool)> {
         // The kernel is not preempted, and most of its long stretches take frames.
         lockstep_runtime::safepoint();
-        allocate(|pool| pool.take(pool.reserve - pool.reserve / 4))
+        allocate(|pool| {
+            (pool.free() + pool.min_reserve / 4 > pool.reserve() && !injection::fails()).then(|| pool.take())?
+        })
     }
 
     fn cleared(self) -> Self {

@@ -4,24 +4,34 @@
 //! | --- | --- |
 //! | up to half a page | in a *slab*: a page with objects of one size |
 //! | larger | in consecutive frames |
-//! | more than 256 KiB, if there are no such frames | in scattered frames, which are mapped into a *window* |
+//! | if there are no such frames | in scattered frames, which are mapped into the [`window`] |
 //!
-//! Devices cannot reach the window, so after the boot their buffers must not be larger than that.
+//! Devices reach neither the window nor the RAM above the root image. After the boot, they need a [`device_buffer`].
 
+use alloc::vec::Vec;
 use core::alloc::{GlobalAlloc, Layout};
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use lockstep_runtime::safepoint;
 use lockstep_runtime::single::Single;
 
-use crate::memory::frames::{self, DIRECT_MAP, DIRECT_MAP_BYTES, Frame, PAGE};
-use crate::memory::page_map::{self, Access, Mapping, PageMap};
-use crate::memory::zone::BLOCK;
+use crate::memory::frames::{self, PAGE};
+use crate::memory::window;
 
 /// The sizes of the objects in slabs. The large ones leave little of a page unused.
 const SIZES: [u16; 20] =
     [16, 32, 48, 64, 80, 96, 112, 128, 160, 192, 224, 256, 336, 400, 512, 672, 800, 1008, 1344, 2032];
+
+/// How an allocation is counted. Each class has its own slabs, so that evicting a cache frees whole pages.
+#[derive(Clone, Copy)]
+pub enum Class {
+    /// All but caches.
+    Unreclaimable,
+    /// See [`lockstep_heap::for_cache`].
+    Reclaimable,
+}
+
+const CLASSES: [Class; 2] = [Class::Unreclaimable, Class::Reclaimable];
 
 /// The end of a slab.
 struct Slab {
@@ -34,22 +44,30 @@ struct Slab {
     fresh: u16,
     /// The number of objects in use.
     used: u16,
+    class: Class,
 }
 
 /// Bytes of a slab for objects.
 const ROOM: u16 = (PAGE as usize - size_of::<Slab>()) as u16;
 
-/// For each size, the first slab that has room.
-static SLABS: Single<[*mut Slab; SIZES.len()]> = Single::new([null_mut(); SIZES.len()]);
-
-/// The window is given out in units of one page table.
-const UNIT: u64 = 2 << 20;
-const UNITS: usize = 16 << 10;
-/// The window is the end of the direct map, where there is no memory.
-const WINDOW: u64 = DIRECT_MAP + DIRECT_MAP_BYTES - UNITS as u64 * UNIT;
-static UNITS_IN_USE: Single<[bool; UNITS]> = Single::new([false; UNITS]);
+/// For each class and size, the first slab that has room.
+static SLABS: Single<[[*mut Slab; SIZES.len()]; CLASSES.len()]> =
+    Single::new([[null_mut(); SIZES.len()]; CLASSES.len()]);
 
 static PAGES: AtomicU64 = AtomicU64::new(0);
+/// For each class, the bytes of its allocations, and the number of those in slabs.
+static BYTES: [AtomicU64; CLASSES.len()] = [const { AtomicU64::new(0) }; CLASSES.len()];
+static OBJECTS: [AtomicU64; CLASSES.len()] = [const { AtomicU64::new(0) }; CLASSES.len()];
+
+/// The bytes of all live allocations of a class, each rounded up to its size in a slab, or to pages.
+pub fn bytes(class: Class) -> u64 {
+    BYTES[class as usize].load(Relaxed)
+}
+
+/// The number of unreclaimable objects in slabs.
+pub(super) fn objects() -> u64 {
+    OBJECTS[Class::Unreclaimable as usize].load(Relaxed)
+}
 
 /// The number of frames that the heap has.
 pub fn pages() -> u64 {
@@ -73,6 +91,18 @@ impl Place {
         };
         let least = (layout.size().saturating_sub(1) / 16).min(8);
         (least..SIZES.len()).find(fits).map_or(Place::Pages((layout.size() as u64).div_ceil(PAGE)), Place::Slab)
+    }
+
+    /// Counts an allocation (1) or its release (-1).
+    fn count(self, class: Class, change: i64) {
+        // One processor needs no locked instruction.
+        let add = |sum: &AtomicU64, change| sum.store(sum.load(Relaxed).wrapping_add_signed(change), Relaxed);
+        let (bytes, objects) = match self {
+            Place::Slab(index) => (SIZES[index].into(), change),
+            Place::Pages(count) => ((count * PAGE) as i64, 0),
+        };
+        add(&BYTES[class as usize], change * bytes);
+        add(&OBJECTS[class as usize], objects);
     }
 }
 
@@ -112,17 +142,17 @@ impl Slab {
     }
 }
 
-fn take_object(index: usize) -> Option<u64> {
+fn take_object(index: usize, class: Class) -> Option<u64> {
     // Taking a page may free cached pages, and with them other objects.
-    if SLABS.borrow_mut()[index].is_null() {
-        let slab = Slab::of(take_pages(1, 1)?);
+    if SLABS.borrow_mut()[class as usize][index].is_null() {
+        let slab = Slab::of(take_pages(1, class)?);
         // SAFETY: the end of a page that nothing else uses.
         unsafe {
-            slab.write(Slab { previous: null_mut(), next: null_mut(), free: null_mut(), fresh: 0, used: 0 });
-            Slab::link(slab, &mut SLABS.borrow_mut()[index]);
+            slab.write(Slab { previous: null_mut(), next: null_mut(), free: null_mut(), fresh: 0, used: 0, class });
+            Slab::link(slab, &mut SLABS.borrow_mut()[class as usize][index]);
         }
     }
-    let first = &mut SLABS.borrow_mut()[index];
+    let first = &mut SLABS.borrow_mut()[class as usize][index];
     // SAFETY: a slab in a list has a freed or a fresh object.
     unsafe {
         let slab = &mut **first;
@@ -143,10 +173,12 @@ fn take_object(index: usize) -> Option<u64> {
 
 /// # Safety
 /// The object must come from `take_object` with this index, and be unused.
-unsafe fn release_object(object: *mut u8, index: usize) {
-    let (slab, first) = (Slab::of(object as u64), &mut SLABS.borrow_mut()[index]);
+unsafe fn release_object(object: *mut u8, index: usize) -> Class {
+    let slab = Slab::of(object as u64);
     // SAFETY: the object's slab is live, and it is in the list unless it is full.
     unsafe {
+        let class = (*slab).class;
+        let first = &mut SLABS.borrow_mut()[class as usize][index];
         if (*slab).is_full(SIZES[index]) {
             Slab::link(slab, first);
         }
@@ -158,51 +190,41 @@ unsafe fn release_object(object: *mut u8, index: usize) {
             Slab::unlink(slab, first);
             release_pages(object as u64 & !(PAGE - 1), 1);
         }
+        class
     }
 }
 
-fn take_pages(count: u64, alignment: u64) -> Option<u64> {
-    let address = frames::take_for_heap(count, alignment).or_else(|| (count > BLOCK).then(|| map_window(count))?)?;
+/// Only a single page may be reclaimable, because the window keeps no class.
+fn take_pages(count: u64, class: Class) -> Option<u64> {
+    let take = || frames::take_for_heap(count, class as u32);
+    let address = take().or_else(|| {
+        if count > 1 {
+            return window::map(count);
+        }
+        frames::reclaim();
+        take()
+    })?;
     PAGES.fetch_add(count, Relaxed);
     Some(address)
 }
 
-fn release_pages(address: u64, count: u64) {
+fn release_pages(address: u64, count: u64) -> Class {
     PAGES.fetch_sub(count, Relaxed);
-    if address >= WINDOW { unmap_window(address, count) } else { frames::release_from_heap(address, count) }
+    if address < window::base() {
+        return CLASSES[frames::release_from_heap(address, count) as usize];
+    }
+    window::unmap(address, count);
+    Class::Unreclaimable
 }
 
-fn map_window(count: u64) -> Option<u64> {
-    let units = (count * PAGE).div_ceil(UNIT) as usize;
-    // What cannot succeed must not use up all frames first.
-    if units > 1 && !frames::has_room(count * PAGE) && count > frames::usage().0 {
-        return None;
-    }
-    let start = {
-        let (in_use, mut run) = (&mut *UNITS_IN_USE.borrow_mut(), 0);
-        let last = in_use.iter().position(|&is_used| {
-            run = if is_used { 0 } else { run + 1 };
-            run == units
-        })?;
-        in_use[last + 1 - units..=last].fill(true);
-        WINDOW + (last + 1 - units) as u64 * UNIT
-    };
-    let map = PageMap::kernel();
-    let mapped = (0..count).try_for_each(|page| {
-        safepoint();
-        map.set(start + page * PAGE, Mapping { frame: Frame::for_heap()?, access: Access::Write, execute: false }).ok()
-    });
-    if mapped.is_none() {
-        unmap_window(start, count);
-    }
-    mapped.map(|()| start)
-}
-
-fn unmap_window(start: u64, count: u64) {
-    let (first, units) = ((start - WINDOW) / UNIT, (count * PAGE).div_ceil(UNIT));
-    PageMap::kernel().clear(start..start + units * UNIT);
-    page_map::flush();
-    UNITS_IN_USE.borrow_mut()[first as usize..][..units as usize].fill(false);
+/// An empty buffer for up to 256 KiB that a device can reach. `None`: another such buffer must be dropped first.
+pub fn device_buffer(bytes: usize) -> Option<Vec<u8>> {
+    let count = (bytes as u64).div_ceil(PAGE).max(1);
+    let address = frames::take_for_device(count)?;
+    PAGES.fetch_add(count, Relaxed);
+    Place::Pages(count).count(Class::Unreclaimable, 1);
+    // SAFETY: these pages are as `alloc` returns them for this capacity.
+    Some(unsafe { Vec::from_raw_parts(address as *mut u8, 0, (count * PAGE) as usize) })
 }
 
 /// The heap.
@@ -212,21 +234,26 @@ pub struct Heap;
 // of its size, which is a multiple of the alignment.
 unsafe impl GlobalAlloc for Heap {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        let alignment = (layout.align() as u64).div_ceil(PAGE);
-        let address = match Place::of(layout) {
-            Place::Slab(index) => take_object(index),
-            Place::Pages(count) if alignment <= BLOCK => take_pages(count, alignment),
-            Place::Pages(_) => None,
+        let (place, bytes) = (Place::of(layout), layout.size() as u64);
+        if lockstep_heap::take_fallible() && !frames::admits(bytes) || layout.align() as u64 > PAGE {
+            return null_mut();
+        }
+        let class = CLASSES[usize::from(lockstep_heap::is_for_cache() && bytes <= PAGE)];
+        let address = match place {
+            Place::Slab(index) => take_object(index, class),
+            Place::Pages(count) => take_pages(count, class),
         };
-        address.unwrap_or(0) as *mut u8
+        address.inspect(|_| place.count(class, 1)).unwrap_or(0) as *mut u8
     }
 
     unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
-        match Place::of(layout) {
+        let place = Place::of(layout);
+        let class = match place {
             // SAFETY: the caller guarantees that it is from `alloc` with this layout.
             Place::Slab(index) => unsafe { release_object(at, index) },
             Place::Pages(count) => release_pages(at as u64, count),
-        }
+        };
+        place.count(class, -1);
     }
 
     unsafe fn realloc(&self, at: *mut u8, layout: Layout, size: usize) -> *mut u8 {

@@ -1,14 +1,17 @@
 //! Memory. This file has the address spaces, and the changes of their areas.
 
 mod area;
+pub mod fallible;
 pub mod fault;
 pub mod frames;
 pub mod heap;
+pub mod injection;
 pub mod page_map;
 pub mod pages;
 mod shown;
 pub mod usage;
 pub mod user;
+mod window;
 mod zone;
 
 use alloc::collections::BTreeMap;
@@ -90,7 +93,7 @@ static LIMITS: Single<Option<fn() -> Limits>> = Single::new(None);
 
 /// Takes over the RAM. `reclaim` releases cached pages when memory gets short, and `limits` returns those of the
 /// running process.
-pub fn init(reclaim: fn(), limits: fn() -> Limits) {
+pub fn init(reclaim: fn() -> bool, limits: fn() -> Limits) {
     frames::init(page_map::init(), reclaim);
     lockstep_virtio::set_address_mask(frames::DIRECT_MAP_BYTES - 1);
     lockstep_runtime::memory::hand_over(&heap::Heap);
@@ -358,9 +361,9 @@ impl Memory {
         }
     }
 
-    /// Splits the areas at both ends of a range, and returns the starts of those within it. The program knows nothing
-    /// of stubs, and their pages must never fault, so they are left out.
-    fn isolate(&mut self, range: &Range<u64>) -> Answer<Vec<u64>> {
+    /// Splits the areas at both ends of a range. The program knows nothing of stubs, and their pages must never fault,
+    /// so they are left out.
+    fn isolate(&mut self, range: &Range<u64>) -> Answer<()> {
         for address in [range.start, range.end] {
             let Some((start, area)) = self.area_at(address) else { continue };
             if start != address && area.code != Code::Stubs {
@@ -371,22 +374,28 @@ impl Memory {
                 self.areas.entry(start).and_modify(|lower| lower.end = address);
             }
         }
-        Ok(self.areas_in(range).filter(|(_, area)| area.code != Code::Stubs).map(|(start, _)| start).collect())
+        Ok(())
+    }
+
+    /// The start of the last area that begins in a range, except stubs.
+    fn last_in(&self, range: Range<u64>) -> Option<u64> {
+        self.areas.range(range).rfind(|(_, area)| area.code != Code::Stubs).map(|(&start, _)| start)
     }
 
     /// Changes the areas in a range, and the rights of their pages with them.
     pub fn update(&mut self, range: &Range<u64>, change: impl Fn(&mut Area)) -> Answer<()> {
-        let starts = self.isolate(range)?;
-        let mut changed = false;
-        for &start in &starts {
-            let Some(area) = self.areas.get_mut(&start) else { continue };
+        self.isolate(range)?;
+        let (mut next, mut changed) = (range.start, false);
+        while let Some((&start, area)) = self.areas.range_mut(next..range.end).find(|(_, it)| it.code != Code::Stubs) {
+            next = area.end;
             let before = area.protection;
             change(area);
             if area.protection != before {
                 changed |= self.map.change(start..area.end, |at, old| Some(area.mapping(at - start, old.frame)));
             }
+            self.merge(start);
         }
-        starts.into_iter().chain([range.end]).for_each(|at| self.merge(at));
+        self.merge(range.end);
         if changed {
             self.map.flush();
         }
@@ -400,9 +409,9 @@ impl Memory {
             return Err(EINVAL);
         }
         self.permit_change(&(start..end))?;
-        let mut gone = self.isolate(&(start..end))?;
-        let mut changed = false;
-        while let Some(at) = gone.pop() {
+        self.isolate(&(start..end))?;
+        let (mut unused_stubs, mut changed) = (None, false);
+        while let Some(at) = unused_stubs.take().or_else(|| self.last_in(start..end)) {
             let Some(area) = self.areas.remove(&at) else { continue };
             let gap_start = self.areas.range(..at).next_back().map_or(0, |(_, below)| below.end);
             let gap_end = self.areas.range(at..).next().map_or(u64::MAX, |(&above, _)| above);
@@ -416,7 +425,7 @@ impl Memory {
                     .rev()
                     .any(|(_, near)| near.code == area.code)
             {
-                gone.push(stubs);
+                unused_stubs = Some(stubs);
             }
         }
         if changed {
@@ -516,7 +525,11 @@ impl Memory {
         }
         let mut prepared = Ok(());
         self.map.each(moved.clone(), |at, _| prepared = prepared.and_then(|()| self.map.prepare(at - old.start + new)));
-        prepared?;
+        if let Err(error) = prepared {
+            // Tables are freed with an area.
+            self.insert(new, Area { end: new + length, ..area });
+            return self.unmap(new, length).and(Err(error));
+        }
         let place = |at: u64, mapping| self.map.set(at - old.start + new, mapping).expect("its tables exist");
         if self.map.change(moved, |at, mapping| (place(at, mapping), None).1) {
             self.map.flush();

@@ -350,7 +350,7 @@ impl PageMap {
                     if frees_tables && end - at == 1 << shift {
                         self.note_change(at);
                         write(slot, 0);
-                        frame.release();
+                        frame.release_table();
                         self.tables.set(self.tables.get().saturating_sub(1));
                         changed = true;
                     }
@@ -374,7 +374,30 @@ fn release(table: Frame, shift: u32, base: u64) {
         let frame = Frame(entry & ADDRESS);
         if shift == PAGE_SHIFT { frame.release() } else { release(frame, shift - 9, start) }
     }
-    table.release();
+    table.release_table();
+}
+
+/// Maps a page of the heap's window. `take` gives the frames for it and for missing tables. Passes no safepoint.
+pub(super) fn map_for_heap(address: u64, take: &mut dyn FnMut() -> Frame) {
+    let table = [TOP_SHIFT, 30, 21].iter().fold(PageMap::kernel().root(), |table, shift| {
+        let slot = slot(table, address >> shift);
+        if read(slot) == 0 {
+            write(slot, take().into_table().0 | TABLE);
+        }
+        read(slot)
+    });
+    write(slot(table, address >> PAGE_SHIFT), Mapping { frame: take(), access: Access::Write, execute: false }.entry());
+}
+
+/// Removes the entry of that window which covers `bytes` from `address` on, and returns its page or table. The TLB must
+/// be flushed before a frame is taken.
+pub(super) fn unmap_for_heap(address: u64, bytes: u64) -> Frame {
+    let (map, above) = (PageMap::kernel(), [TOP_SHIFT, 30, 21].into_iter().filter(|&shift| shift > bytes.ilog2()));
+    let slot = slot(above.fold(map.root(), |table, shift| read(slot(table, address >> shift))), address / bytes);
+    let frame = Frame(read(slot) & ADDRESS);
+    map.note_change(address);
+    write(slot, 0);
+    frame
 }
 
 impl Drop for PageMap {

@@ -12,6 +12,8 @@ use core::cell::{Cell, RefCell};
 use core::ops::Range;
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use lockstep_heap::for_cache;
+
 use crate::errno::{ABSENT, Answer, ENOMEM, ENOSPC, ENXIO};
 use crate::memory::frames::{self, Frame, PAGE};
 
@@ -72,16 +74,16 @@ impl Stored {
     }
 
     fn mark(&self, index: u64) {
-        if self.dirty.borrow_mut().insert(index) {
+        if for_cache(|| self.dirty.borrow_mut().insert(index)) {
             DIRTY.fetch_add(1, Relaxed);
         }
     }
 
     /// Drops the state of the pages from `first` on.
     fn forget_from(&self, first: u64) {
-        let gone = self.dirty.borrow_mut().split_off(&first).len();
+        let gone = self.dirty.borrow_mut().extract_if(first.., |_| true).count();
         DIRTY.fetch_sub(gone as u64, Relaxed);
-        self.mapped.borrow_mut().split_off(&first).into_values().for_each(Frame::release);
+        self.mapped.borrow_mut().extract_if(first.., |_, _| true).for_each(|(_, copy)| copy.release());
         self.reserved.set((0, 0));
     }
 }
@@ -232,7 +234,8 @@ impl Pages {
     fn cache(&self, index: u64, frame: Frame) {
         CACHED[usize::from(!self.is_stored())].fetch_add(1, Relaxed);
         self.quota.iter().for_each(|quota| quota.used.update(|used| used + 1));
-        self.cached.borrow_mut().insert(index, frame);
+        let insert = || _ = self.cached.borrow_mut().insert(index, frame);
+        if self.is_stored() { for_cache(insert) } else { insert() }
     }
 
     /// Releases a frame that was removed from the cache.
@@ -351,7 +354,7 @@ impl Pages {
             && !self.may_be_written(index)
         {
             let copy = Frame::copy_of(frame).ok_or(ENOMEM)?;
-            stored.mapped.borrow_mut().insert(index, copy);
+            for_cache(|| stored.mapped.borrow_mut().insert(index, copy));
             stored.store()?.modified();
         }
         Ok(())
@@ -429,8 +432,7 @@ impl Pages {
         if let Source::Stored(stored, _) = &self.source {
             stored.forget_from(size.div_ceil(PAGE));
         }
-        let gone = self.cached.borrow_mut().split_off(&size.div_ceil(PAGE));
-        self.release(size.div_ceil(PAGE)..u64::MAX, gone, true);
+        self.release(size.div_ceil(PAGE)..u64::MAX, |_| true, true);
         Ok(())
     }
 
@@ -439,8 +441,7 @@ impl Pages {
         let is_in_ram = matches!(self.source, Source::Zero);
         if is_in_ram {
             self.change();
-            let gone = self.cached.borrow_mut().extract_if(range.clone(), |_, _| true).collect();
-            self.release(range, gone, false);
+            self.release(range, |_| true, false);
         }
         is_in_ram
     }
@@ -465,8 +466,7 @@ impl Pages {
         };
         let first = bytes.start.div_ceil(PAGE);
         let whole = first..first.max(bytes.end / PAGE);
-        let gone = self.cached.borrow_mut().extract_if(whole.clone(), |index, _| may_go(*index)).collect();
-        self.release(whole, gone, false);
+        self.release(whole, may_go, false);
         for (index, frame) in self.cached.borrow().range(touched) {
             let (from, to) = (bytes.start.saturating_sub(index * PAGE), (bytes.end - index * PAGE).min(PAGE));
             // SAFETY: a part of a page in the cache.
@@ -499,13 +499,17 @@ impl Pages {
         }
     }
 
-    /// Releases the frames that a range of pages had, and takes them from the programs that have mapped them. `copies`:
+    /// Releases the pages of a range that `may_go`, and takes them from the programs that have mapped them. `copies`:
     /// they also lose their private copies.
-    fn release(&self, range: Range<u64>, gone: BTreeMap<u64, Frame>, copies: bool) {
-        if gone.values().any(|frame| frame.users() > 1) {
+    fn release(&self, range: Range<u64>, may_go: impl Fn(u64) -> bool, copies: bool) {
+        let mut is_mapped = false;
+        for (_, frame) in self.cached.borrow_mut().extract_if(range.clone(), |index, _| may_go(*index)) {
+            is_mapped |= frame.users() > 1;
+            self.uncache(frame);
+        }
+        if is_mapped {
             super::unmap_everywhere(copies, |_, pages| core::ptr::eq(pages, self).then(|| range.clone()));
         }
-        gone.into_values().for_each(|frame| self.uncache(frame));
     }
 
     /// Bytes of RAM in use.
@@ -635,7 +639,7 @@ impl Pages {
         let mut dirty = stored.dirty.borrow_mut();
         let first = *dirty.first()?;
         let cached = self.cached.borrow();
-        let mut bytes = Vec::new();
+        let mut bytes = Vec::with_capacity(dirty.range(first..first + RUN as u64).count() * PAGE as usize);
         for index in first..first + RUN as u64 {
             if !dirty.remove(&index) {
                 break;
@@ -663,11 +667,11 @@ impl Pages {
         }
     }
 
-    /// Frees pages that can be read from the disk again.
-    pub fn evict(&self) {
-        let Source::Stored(stored, _) = &self.source else { return };
-        let (Ok(mut cached), Ok(dirty)) = (self.cached.try_borrow_mut(), stored.dirty.try_borrow()) else { return };
-        let Ok(mapped) = stored.mapped.try_borrow() else { return };
+    /// Frees pages that can be read from the disk again. Returns false if they are borrowed.
+    pub fn evict(&self) -> bool {
+        let Source::Stored(stored, _) = &self.source else { return true };
+        let borrowed = (self.cached.try_borrow_mut(), stored.dirty.try_borrow(), stored.mapped.try_borrow());
+        let (Ok(mut cached), Ok(dirty), Ok(mapped)) = borrowed else { return false };
         cached.retain(|index, frame| {
             let stays = frame.users() > 1 || dirty.contains(index) || mapped.contains_key(index);
             if !stays {
@@ -675,6 +679,7 @@ impl Pages {
             }
             stays
         });
+        true
     }
 }
 

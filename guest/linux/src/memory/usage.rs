@@ -4,23 +4,32 @@ use alloc::string::String;
 use core::fmt::Write;
 use core::ops::Range;
 
-use super::{Area, Backing, Memory, heap, pages, user};
+use super::{Area, Backing, Memory, fallible, heap, pages, user};
+use crate::arch::context;
+use crate::errno::Answer;
 use crate::memory::frames::{self, PAGE};
+use crate::memory::heap::Class;
 
 const KIB_PER_PAGE: u64 = PAGE / 1024;
 const EVERYWHERE: Range<u64> = 0..u64::MAX;
 
-/// Lines as in `/proc/meminfo`, from names and numbers of pages.
+/// A line as in `/proc/meminfo`.
+fn line(name: &str, kib: u64) -> String {
+    alloc::format!("{name}:{kib:0$} kB\n", 23 - name.len())
+}
+
+/// Such lines, from names and numbers of pages.
 fn lines(values: &[(&str, u64)]) -> String {
-    let line = |(name, pages): &(&str, u64)| alloc::format!("{name}:{:1$} kB\n", pages * KIB_PER_PAGE, 23 - name.len());
-    values.iter().map(line).collect()
+    values.iter().map(|(name, pages)| line(name, pages * KIB_PER_PAGE)).collect()
 }
 
 /// `/proc/meminfo`
 pub fn meminfo() -> String {
     let ((free, total), (stored, in_ram), dirty) = (frames::usage(), pages::cached(), pages::dirty());
-    let anonymous = frames::used().saturating_sub(stored + in_ram + heap::pages());
-    lines(&[
+    let anonymous = frames::used().saturating_sub(stored + in_ram + heap::pages() + frames::tables());
+    let (reclaimable, stacks) = (heap::bytes(Class::Reclaimable) / 1024, context::stack_bytes() / 1024);
+    let unreclaimable = heap::bytes(Class::Unreclaimable) / 1024 - stacks;
+    let mut text = lines(&[
         ("MemTotal", total),
         ("MemFree", free),
         ("MemAvailable", free + stored),
@@ -39,12 +48,12 @@ pub fn meminfo() -> String {
         ("Writeback", 0),
         ("AnonPages", anonymous),
         ("Shmem", in_ram),
-        ("Slab", heap::pages()),
-        ("SReclaimable", 0),
-        ("SUnreclaim", heap::pages()),
-        ("CommitLimit", total),
-        ("Committed_AS", anonymous + in_ram),
-    ])
+    ]);
+    text += &line("Slab", reclaimable + unreclaimable);
+    text += &line("SReclaimable", reclaimable);
+    text += &line("SUnreclaim", unreclaimable);
+    text += &line("KernelStack", stacks);
+    text + &lines(&[("PageTables", frames::tables()), ("CommitLimit", total), ("Committed_AS", anonymous + in_ram)])
 }
 
 /// The resident pages of an area.
@@ -155,11 +164,9 @@ impl Memory {
         values.iter().map(|(name, pages)| alloc::format!("{name}:\t{:8} kB\n", pages * KIB_PER_PAGE)).collect()
     }
 
-    /// `/proc/PID/maps`, or `smaps` if `sizes`. It ends early if there is no memory for it.
-    pub fn maps(&self, sizes: bool) -> String {
-        let mut all = String::new();
-        for (start, area) in self.areas() {
-            lockstep_runtime::safepoint();
+    /// `/proc/PID/maps`, or `smaps` if `sizes`.
+    pub fn maps(&self, sizes: bool) -> Answer<String> {
+        let describe = |(start, area): (u64, &Area)| {
             let mut text = area.line(start);
             if sizes {
                 let mut sum = Resident::default();
@@ -168,12 +175,9 @@ impl Memory {
                 text += &sum.lines(if area.traits.locked { sum.all } else { 0 });
                 text += &area.flags();
             }
-            if all.try_reserve(text.len()).is_err() {
-                break;
-            }
-            all += &text;
-        }
-        all
+            text
+        };
+        fallible::text("", self.areas().map(describe))
     }
 }
 

@@ -6,6 +6,7 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use lockstep_heap::TryGrow;
 use lockstep_runtime::safepoint;
 
 use crate::errno::{ABSENT, Answer, E2BIG, EFAULT, EINVAL, ENAMETOOLONG, ENOMEM};
@@ -160,7 +161,7 @@ pub fn strings(at: u64) -> Answer<Vec<Vec<u8>>> {
         if bytes > most_argument_bytes() {
             return Err(E2BIG);
         }
-        if memory::frames::is_exhausted() || all.try_reserve(1).is_err() {
+        if memory::frames::is_exhausted() || all.try_grow(1).is_err() {
             return Err(ENOMEM);
         }
         all.push(text);

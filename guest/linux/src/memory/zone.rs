@@ -30,15 +30,14 @@ pub struct Zone {
     pub idle: u64,
 }
 
-/// The lowest of `count` consecutive bits that are set, from a multiple of `alignment` on.
-fn run_in(mut bits: u64, count: u64, alignment: u64) -> Option<u64> {
+/// The lowest of `count` consecutive bits that are set.
+fn run_in(mut bits: u64, count: u64) -> Option<u64> {
     let mut found = 1;
     while found < count {
         let step = found.min(count - found);
         bits &= bits >> step;
         found += step;
     }
-    bits &= if alignment >= BLOCK { 1 } else { u64::MAX / ((1 << alignment) - 1) };
     (bits != 0).then(|| bits.trailing_zeros().into())
 }
 
@@ -119,9 +118,9 @@ impl Zone {
     }
 
     /// The first of the lowest `count` consecutive free frames in one block. `in_empty`: that may be an empty block.
-    pub fn find_lowest(&self, count: u64, alignment: u64, in_empty: bool) -> Option<u64> {
+    pub fn find_lowest(&self, count: u64, in_empty: bool) -> Option<u64> {
         let mut blocks = self.open_blocks().filter(|&block| in_empty || self.used[block] != 0);
-        blocks.find_map(|block| Some(block as u64 * BLOCK + run_in(!self.used[block], count, alignment)?))
+        blocks.find_map(|block| Some(block as u64 * BLOCK + run_in(!self.used[block], count)?))
     }
 
     /// A free frame in the highest block that has one. `in_empty`: as above.
@@ -137,13 +136,23 @@ impl Zone {
     }
 
     /// The first frame of the lowest `count` consecutive empty blocks.
-    pub fn find_blocks(&self, count: u64) -> Option<u64> {
+    fn find_blocks(&self, count: u64) -> Option<u64> {
         let mut run = 0;
         let last = self.used.iter().position(|&used| {
             run = if used == 0 { run + 1 } else { 0 };
             run == count
         })?;
         Some((last as u64 + 1 - count) * BLOCK)
+    }
+
+    /// Takes `count` consecutive frames, and returns their physical address. `in_empty`: as above.
+    pub fn take_run(&mut self, count: u64, in_empty: bool) -> Option<u64> {
+        let first = match count.div_ceil(BLOCK) {
+            1 => self.find_lowest(count, in_empty)?,
+            blocks => in_empty.then(|| self.find_blocks(blocks))??,
+        };
+        self.take(first, count);
+        Some(self.start + first * PAGE)
     }
 
     /// Marks free frames as used. Returns whether all of them are zero.

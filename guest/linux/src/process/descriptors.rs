@@ -5,6 +5,7 @@ use alloc::vec::Vec;
 use core::cell::{Cell, RefCell};
 
 use linux_raw_sys::general::{O_CLOEXEC, RLIMIT_NOFILE};
+use lockstep_heap::TryGrow;
 
 use crate::errno::{Answer, EBADF, EMFILE, ENOMEM};
 use crate::fs::files::Open;
@@ -68,7 +69,7 @@ impl Files {
         let index = self.free_from(least as usize)?;
         let mut slots = self.slots.borrow_mut();
         if let Some(more) = (index + 1).checked_sub(slots.len()) {
-            slots.try_reserve(more).map_err(|_| ENOMEM)?;
+            slots.try_grow(more).map_err(|_| ENOMEM)?;
             slots.resize(index + 1, None);
         }
         slots[index] = Some(Slot { open, close_on_exec: flags & O_CLOEXEC != 0 });
@@ -127,15 +128,14 @@ impl Files {
     /// A copy for another process, with the same open files.
     pub fn copy(&self) -> Answer<Rc<Files>> {
         let (slots, mut copy) = (self.slots.borrow(), Vec::new());
-        copy.try_reserve_exact(slots.len()).map_err(|_| ENOMEM)?;
+        copy.try_grow_exact(slots.len()).map_err(|_| ENOMEM)?;
         copy.extend_from_slice(&slots);
         Ok(Rc::new(Files { slots: RefCell::new(copy), first_free: self.first_free.clone() }))
     }
 
-    /// All descriptors, with their files.
-    pub fn all(&self) -> Vec<(u64, Rc<Open>)> {
-        let slots = self.slots.borrow();
-        let open = |(index, slot): (usize, &Option<Slot>)| slot.as_ref().map(|slot| (index as u64, slot.open.clone()));
-        slots.iter().enumerate().filter_map(open).collect()
+    /// The open descriptors from `first` on. The table may change between them.
+    pub fn starting_at(&self, first: u64) -> impl Iterator<Item = u64> {
+        (first..self.slots.borrow().len() as u64)
+            .filter(|&descriptor| self.slots.borrow()[descriptor as usize].is_some())
     }
 }

@@ -103,6 +103,8 @@ pub struct Process {
     pub no_huge_pages: Cell<bool>,
     /// `oom_score_adj`
     pub oom_adjustment: oom::Adjustment,
+    /// See [`memory::injection::set_interval`].
+    pub fail_interval: Cell<u32>,
     /// The commands of `membarrier` for which it has registered.
     pub barriers: Cell<u32>,
     /// The program's path and arguments, for `/proc`.
@@ -129,9 +131,9 @@ pub struct Program {
     /// The short name (`prctl(PR_SET_NAME)`).
     pub name: Vec<u8>,
     /// Its arguments.
-    pub arguments: Rc<[Vec<u8>]>,
+    pub arguments: Rc<Vec<Vec<u8>>>,
     /// Its environment.
-    pub environment: Rc<[Vec<u8>]>,
+    pub environment: Rc<Vec<Vec<u8>>>,
     /// Its auxiliary vector.
     pub auxiliary: Vec<u8>,
 }
@@ -218,6 +220,7 @@ impl Process {
             personality: Cell::new(0),
             no_huge_pages: Cell::new(false),
             oom_adjustment: oom::Adjustment::default(),
+            fail_interval: Cell::new(0),
             barriers: Cell::new(0),
             program: RefCell::default(),
             timers: Timers::default(),
@@ -240,6 +243,7 @@ impl Process {
             personality: parent.personality.clone(),
             no_huge_pages: parent.no_huge_pages.clone(),
             oom_adjustment: parent.oom_adjustment.clone(),
+            fail_interval: parent.fail_interval.clone(),
             barriers: parent.barriers.clone(),
             program: RefCell::new(Program { name: creator.name(), ..parent.program.borrow().clone() }),
             limits: parent.limits.clone(),
@@ -365,7 +369,10 @@ impl Process {
         self.timers.clear();
         self.pending.take();
         self.files.replace(Rc::default());
-        self.program.borrow_mut().file = None;
+        self.program.replace_with(|old| Program { number: old.number, name: old.name.clone(), ..Program::default() });
+        // A working directory in `/proc` may refer to this process, which would then never be freed.
+        let top = self.context.borrow().root.borrow().ancestors().last().expect("it is its own first ancestor");
+        self.context.replace(Rc::new(Context::at(&top)));
         self.note_memory();
         self.memory.replace(None);
         self.status.set(Some(status));

@@ -382,6 +382,7 @@ impl Task for Thread {
     fn load(self: Rc<Self>) -> u64 {
         *CURRENT.borrow_mut() = Some(self.clone());
         SWITCHES.fetch_add(1, Relaxed);
+        memory::injection::set_interval(self.process.fail_interval.get());
         // The kernel's own threads run in any address space.
         if let Some(memory) = self.process.try_memory() {
             memory::enter(&memory);

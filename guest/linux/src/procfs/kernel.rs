@@ -5,11 +5,13 @@ use alloc::string::{String, ToString};
 
 use lockstep_runtime::ring0;
 
-use super::Content::{Fixed, Link, Text};
+use super::Content::{Fixed, Link, LongText, Text};
 use super::{Table, mounts};
 use crate::arch::cpu;
+use crate::errno::Answer;
 use crate::fs::FileId;
 use crate::fs::locks::{self, Lock, Owner};
+use crate::memory::fallible;
 use crate::process::namespace::shown;
 use crate::process::{self, thread, usage};
 use crate::sched::{Task, load};
@@ -32,7 +34,7 @@ pub const FILES: Table = &[
     ("diskstats", Fixed("")),
     ("filesystems", Text(mounts::kinds)),
     ("loadavg", Text(loadavg)),
-    ("locks", Text(locks)),
+    ("locks", LongText(locks)),
     ("modules", Fixed("")),
     ("mounts", Link(|| "self/mounts".into())),
     ("partitions", Fixed("major minor  #blocks  name\n\n")),
@@ -65,7 +67,7 @@ fn loadavg() -> String {
     format!("{short} {middle} {long} {running}/{all} {}\n", process::all().last().map_or(0, |process| process.id))
 }
 
-fn locks() -> String {
+fn locks() -> Answer<String> {
     let line = |(index, ((system, number), lock)): (usize, (FileId, Lock))| {
         let (kind, process) = match lock.owner {
             Owner::Process(id) => ("POSIX ", i64::from(id)),
@@ -76,7 +78,7 @@ fn locks() -> String {
         let last = if lock.end == locks::ENDLESS { "EOF".into() } else { (lock.end - 1).to_string() };
         format!("{}: {kind} ADVISORY  {access} {process} 00:{system:02x}:{number} {} {last}\n", index + 1, lock.start)
     };
-    locks::all().into_iter().enumerate().map(line).collect()
+    fallible::text("", locks::all()?.into_iter().enumerate().map(line))
 }
 
 fn stat() -> String {

@@ -2,13 +2,16 @@
 
 use alloc::format;
 use alloc::string::String;
+use alloc::vec::Vec;
 
-use super::Content::{Fixed, Number, SettingOf, Text, TextOf};
+use linux_raw_sys::general::CAP_SYS_ADMIN;
+
+use super::Content::{BytesOf, Fixed, Number, SettingOf, Text, TextOf};
 use super::{Subject, Table};
 use crate::errno::{Answer, EINVAL};
 use crate::memory::frames::{self, PAGE};
-use crate::memory::{MOST_AREAS, Memory, page_map, pages, usage};
-use crate::process::{Process, oom};
+use crate::memory::{MOST_AREAS, Memory, injection, page_map, pages, usage};
+use crate::process::{self, Process, credentials, oom};
 
 pub const FILES: Table = &[
     ("meminfo", Text(usage::meminfo)),
@@ -22,12 +25,25 @@ pub const FILES: Table = &[
 ];
 
 pub const OF_PROCESS: Table = &[
-    ("maps", TextOf(|subject| of(&subject.process, |memory| memory.maps(false)))),
+    ("fail-interval", SettingOf(|subject| format!("{}\n", subject.process.fail_interval.get()), set_fail_interval)),
+    ("maps", BytesOf(|subject| maps(subject, false))),
     ("oom_score", TextOf(|subject| format!("{}\n", oom::score(&subject.process)))),
     ("oom_score_adj", SettingOf(|subject| format!("{}\n", subject.process.oom_adjustment.get()), adjust_oom_score)),
-    ("smaps", TextOf(|subject| of(&subject.process, |memory| memory.maps(true)))),
+    ("smaps", BytesOf(|subject| maps(subject, true))),
     ("statm", TextOf(|subject| of(&subject.process, Memory::statm))),
 ];
+
+fn maps(subject: &Subject, sizes: bool) -> Answer<Vec<u8>> {
+    subject.process.try_memory().map_or(Ok(Vec::new()), |memory| Ok(memory.borrow().maps(sizes)?.into_bytes()))
+}
+
+/// With an interval of 1, a page fault would be retried for ever.
+fn set_fail_interval(subject: &Subject, text: &str) -> Answer<()> {
+    credentials::require(CAP_SYS_ADMIN)?;
+    subject.process.fail_interval.set(text.parse().ok().filter(|&interval| interval != 1).ok_or(EINVAL)?);
+    injection::set_interval(process::current().fail_interval.get());
+    Ok(())
+}
 
 fn adjust_oom_score(subject: &Subject, text: &str) -> Answer<()> {
     subject.process.oom_adjustment.set(text.parse().map_err(|_| EINVAL)?)
@@ -55,5 +71,6 @@ pub fn status(process: &Process) -> String {
 }
 
 fn vmstat() -> String {
-    format!("nr_free_pages {}\nnr_dirty {}\npswpin 0\npswpout 0\n", frames::usage().0, pages::dirty())
+    let (free, dirty, injected) = (frames::usage().0, pages::dirty(), injection::count());
+    format!("nr_free_pages {free}\nnr_dirty {dirty}\npswpin 0\npswpout 0\nfail_injected {injected}\n")
 }

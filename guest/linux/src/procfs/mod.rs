@@ -53,9 +53,9 @@ enum Content {
     /// A text that cannot be read for the loopback interface.
     OfCard(&'static str),
     TextOf(fn(&Subject) -> String),
-    BytesOf(fn(&Subject) -> Vec<u8>),
+    BytesOf(fn(&Subject) -> Answer<Vec<u8>>),
     /// Only the owner of the process may read it.
-    SecretOf(fn(&Subject) -> Vec<u8>),
+    SecretOf(fn(&Subject) -> Answer<Vec<u8>>),
     /// The owner of the process may write it.
     SettingOf(fn(&Subject) -> String, fn(&Subject, &str) -> Answer<()>),
     /// A link that leads to the file itself, even if it was renamed or removed.

@@ -8,32 +8,33 @@ use core::net::IpAddr;
 use linux_raw_sys::net::{AF_INET, AF_INET6};
 use lockstep_inet::{Counters, Device, EPHEMERAL_PORTS, Endpoint, MAX_BACKLOG, MAX_BUFFER, Protocol, State};
 
-use super::Content::{Fixed, Number, Text};
+use super::Content::{Fixed, LongText, Number, Text};
 use super::Table;
+use crate::errno::Answer;
 use crate::memory::frames::PAGE;
-use crate::memory::user;
+use crate::memory::{fallible, user};
 use crate::net::internet::{self, address};
 use crate::net::{self, interfaces, options, socket, unix};
 
 pub const FILES: Table = &[
     ("net/arp", Text(neighbours)),
     ("net/dev", Text(devices)),
-    ("net/icmp", Text(|| sockets(AF_INET, |protocol| protocol == Protocol::Echo))),
-    ("net/icmp6", Text(|| sockets(AF_INET6, |protocol| protocol == Protocol::Echo))),
+    ("net/icmp", LongText(|| sockets(AF_INET, |protocol| protocol == Protocol::Echo))),
+    ("net/icmp6", LongText(|| sockets(AF_INET6, |protocol| protocol == Protocol::Echo))),
     ("net/if_inet6", Text(v6_addresses)),
     ("net/ipv6_route", Text(v6_routes)),
     // The units of traffic control, which are constants in Linux. Netlink libraries read them when they are loaded.
     ("net/psched", Text(|| "000003e8 00000040 000f4240 3b9aca00\n".into())),
-    ("net/raw", Text(|| sockets(AF_INET, |protocol| matches!(protocol, Protocol::Raw(_))))),
-    ("net/raw6", Text(|| sockets(AF_INET6, |protocol| matches!(protocol, Protocol::Raw(_))))),
+    ("net/raw", LongText(|| sockets(AF_INET, |protocol| matches!(protocol, Protocol::Raw(_))))),
+    ("net/raw6", LongText(|| sockets(AF_INET6, |protocol| matches!(protocol, Protocol::Raw(_))))),
     ("net/route", Text(routes)),
     ("net/sockstat", Text(counts)),
     ("net/sockstat6", Text(v6_counts)),
-    ("net/tcp", Text(|| sockets(AF_INET, |protocol| protocol == Protocol::Tcp))),
-    ("net/tcp6", Text(|| sockets(AF_INET6, |protocol| protocol == Protocol::Tcp))),
-    ("net/udp", Text(|| sockets(AF_INET, |protocol| protocol == Protocol::Udp))),
-    ("net/udp6", Text(|| sockets(AF_INET6, |protocol| protocol == Protocol::Udp))),
-    ("net/unix", Text(unix_sockets)),
+    ("net/tcp", LongText(|| sockets(AF_INET, |protocol| protocol == Protocol::Tcp))),
+    ("net/tcp6", LongText(|| sockets(AF_INET6, |protocol| protocol == Protocol::Tcp))),
+    ("net/udp", LongText(|| sockets(AF_INET, |protocol| protocol == Protocol::Udp))),
+    ("net/udp6", LongText(|| sockets(AF_INET6, |protocol| protocol == Protocol::Udp))),
+    ("net/unix", LongText(unix_sockets)),
     ("sys/net/core/rmem_default", Text(|| format!("{}\n", options::USUAL_BUFFER))),
     ("sys/net/core/rmem_max", Number(&options::MOST_BUFFER[0], 2304, i32::MAX as u64)),
     ("sys/net/core/somaxconn", Number(&socket::MOST_WAITING, 0, MAX_BACKLOG as u64)),
@@ -72,7 +73,7 @@ fn words(family: u32, ip: IpAddr) -> String {
     address::octets(family, ip).as_chunks().0.iter().map(|word| format!("{:08X}", u32::from_le_bytes(*word))).collect()
 }
 
-fn sockets(family: u32, is_wanted: fn(Protocol) -> bool) -> String {
+fn sockets(family: u32, is_wanted: fn(Protocol) -> bool) -> Answer<String> {
     let end = |end: Option<Endpoint>| match end {
         Some(end) => format!("{}:{:04X}", words(family, end.ip), end.port),
         None => "0".repeat(if family == AF_INET { 8 } else { 32 }) + ":0000",
@@ -88,10 +89,10 @@ fn sockets(family: u32, is_wanted: fn(Protocol) -> bool) -> String {
         )
     });
     let head = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n";
-    [head.into()].into_iter().chain(lines).collect()
+    fallible::text(head, lines)
 }
 
-fn unix_sockets() -> String {
+fn unix_sockets() -> Answer<String> {
     let lines = unix::all().map(|one| {
         let (flags, state) =
             (u32::from(one.state == State::Listen) << 16, if one.state == State::Established { 3 } else { 1 });
@@ -99,7 +100,7 @@ fn unix_sockets() -> String {
             if one.name.is_empty() { String::new() } else { format!(" {}", user::text(&one.name).replace('\0', "@")) };
         format!("0000000000000000: 00000002 00000000 {flags:08X} {:04X} {state:02X} {:5}{name}\n", one.kind, one.number)
     });
-    ["Num       RefCount Protocol Flags    Type St Inode Path\n".into()].into_iter().chain(lines).collect()
+    fallible::text("Num       RefCount Protocol Flags    Type St Inode Path\n", lines)
 }
 
 /// The TCP, UDP and raw sockets of one version of IP.

@@ -16,11 +16,15 @@ use super::{Content, OF_PROCESS, Subject, Table};
 use crate::clock;
 use crate::errno::{Answer, EACCES, EINVAL, ENOENT, ENOTDIR, EPERM, ESRCH};
 use crate::fs::files::{File, OpenLink};
-use crate::fs::{Attributes, Change, Dentry, Entry, New, Node, Space, TYPE, mode, system};
+use crate::fs::{AFTER_DOTS, Attributes, Change, Dentry, Entry, New, Node, Positioned, Space, TYPE, mode, system};
+use crate::memory::fallible;
 use crate::memory::frames::PAGE;
 use crate::net::interfaces::{self, Interface};
 use crate::process::namespace::{meant, shown};
 use crate::process::{self, Process};
+
+/// The position of the name `0` in a directory. The names that are no numbers come before it.
+const FIRST_NUMBERED: u64 = 1 << 16;
 
 /// A file in `/proc` or `/sys`.
 #[derive(Clone)]
@@ -90,9 +94,9 @@ impl ProcNode {
         })
     }
 
-    /// The names in this directory that are numbers.
-    fn numbers(&self) -> Answer<Vec<u64>> {
-        Ok(match self.content {
+    /// The lowest `count` names in this directory that are numbers, from `first` on.
+    fn numbers(&self, first: u64, count: usize) -> Answer<Vec<u64>> {
+        let mut numbers: Vec<u64> = match self.content {
             None if self.lists_processes() => {
                 let own = process::namespace::current().processes();
                 own.iter().map(|process| shown(process.id).into()).collect()
@@ -102,10 +106,14 @@ impl ProcNode {
                 self.subject()?.process.threads.borrow().iter().map(|t| shown(t.id).into()).collect()
             }
             Some(Content::Descriptors | Content::DescriptorStates) if self.descriptor.is_none() => {
-                self.subject()?.process.files.borrow().all().iter().map(|(descriptor, _)| *descriptor).collect()
+                self.subject()?.process.files.borrow().starting_at(first).take(count).collect()
             }
             Some(_) => return Err(ENOTDIR),
-        })
+        };
+        numbers.retain(|&number| number >= first);
+        numbers.sort_unstable();
+        numbers.truncate(count);
+        Ok(numbers)
     }
 
     /// The file whose name is this number.
@@ -122,7 +130,10 @@ impl ProcNode {
             Some(Content::Threads) if process.threads.borrow().iter().any(|thread| thread.id == id) => {
                 Ok(directory(process.clone(), Some(id)))
             }
-            Some(Content::Descriptors) => Ok(Rc::new(OpenLink(process.files.borrow().open(number.into())?))),
+            Some(Content::Descriptors) => {
+                let process = process.clone();
+                Ok(Rc::new(OpenLink::new(move || process.files.borrow().open(number.into()).map_err(|_| ENOENT))?))
+            }
             Some(Content::DescriptorStates) => {
                 process.files.borrow().open(number.into())?;
                 Ok(Rc::new(ProcNode { descriptor: Some(number.into()), ..self.clone() }))
@@ -155,7 +166,7 @@ impl ProcNode {
             (Content::LongText(text), _) => text()?.into_bytes(),
             (Content::Number(number, ..), _) => format!("{}\n", number.load(Relaxed)).into_bytes(),
             (Content::TextOf(text) | Content::SettingOf(text, _), _) => text(self.subject()?).into_bytes(),
-            (Content::BytesOf(bytes) | Content::SecretOf(bytes), _) => bytes(self.subject()?),
+            (Content::BytesOf(bytes) | Content::SecretOf(bytes), _) => bytes(self.subject()?)?,
             (_, Some(descriptor)) => descriptor_state(&self.subject()?.process, descriptor)?.into_bytes(),
             _ => return Err(EINVAL),
         })
@@ -180,11 +191,8 @@ fn descriptor_state(process: &Process, descriptor: u64) -> Answer<String> {
     let open = files.open(descriptor).map_err(|_| ENOENT)?;
     let flags = open.flags.get() | if files.close_on_exec(descriptor, None)? { O_CLOEXEC } else { 0 };
     let Attributes { system, number, .. } = open.attributes();
-    Ok(format!(
-        "pos:\t{}\nflags:\t0{flags:o}\nmnt_id:\t{system}\nino:\t{number}\n{}",
-        open.position.get(),
-        open.file.state()
-    ))
+    let head = format!("pos:\t{}\nflags:\t0{flags:o}\nmnt_id:\t{system}\nino:\t{number}\n", open.position.get());
+    fallible::text(&head, core::iter::once(open.file.state()?))
 }
 
 impl Node for ProcNode {
@@ -238,24 +246,28 @@ impl Node for ProcNode {
         Err(EPERM)
     }
 
-    fn entries(&self) -> Answer<Vec<Entry>> {
+    fn entries_from(&self, position: u64, wanted: usize) -> Answer<Vec<Positioned>> {
         let entry = |name: &str, node: &dyn Node| {
             let attributes = node.attributes();
             Entry { name: name.as_bytes().to_vec(), number: attributes.number, kind: attributes.mode & TYPE }
         };
         let mut named = BTreeMap::new();
-        for (name, child) in self.children() {
+        for (name, child) in self.children().take_while(|_| position < FIRST_NUMBERED) {
             named.entry(name).or_insert_with(|| entry(name, &child));
         }
-        let numbered = |number: u64| Some(entry(&number.to_string(), &*self.numbered(number as u32).ok()?));
-        Ok(named.into_values().chain(self.numbers().map_err(|_| ENOENT)?.into_iter().filter_map(numbered)).collect())
+        let named = named.into_values().zip(AFTER_DOTS + 1..).filter(|(_, next)| *next > position);
+        let numbers = self.numbers(position.saturating_sub(FIRST_NUMBERED), wanted).map_err(|_| ENOENT)?;
+        let numbered = |number: u64| {
+            Some((entry(&number.to_string(), &*self.numbered(number as u32).ok()?), FIRST_NUMBERED + number + 1))
+        };
+        Ok(named.chain(numbers.into_iter().filter_map(numbered)).collect())
     }
 
     fn target(&self) -> Answer<Vec<u8>> {
         match self.content {
             Some(Content::Link(target)) => Ok(target().into_bytes()),
             Some(Content::LinkOfInterface(target)) => Ok(target(&self.interface()?).into_bytes()),
-            Some(Content::PlaceOf(_)) => Ok(self.leads_to().ok_or(ENOENT)?.shown_path()),
+            Some(Content::PlaceOf(_)) => self.leads_to().ok_or(ENOENT)?.shown_path(),
             _ => Err(EINVAL),
         }
     }

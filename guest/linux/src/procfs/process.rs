@@ -15,7 +15,7 @@ use super::{Subject, Table, memory, mounts};
 use crate::device;
 use crate::errno::{Answer, EINVAL};
 use crate::memory::frames::PAGE;
-use crate::memory::user;
+use crate::memory::{fallible, user};
 use crate::process::limits::{INFINITE, Limit, charged};
 use crate::process::namespace::shown;
 use crate::process::usage::Used;
@@ -23,7 +23,7 @@ use crate::sched::{self, Task};
 use crate::tty::terminal::{self, Terminal};
 
 pub const FILES: Table = &[
-    ("auxv", SecretOf(|of| of.process.program.borrow().auxiliary.clone())),
+    ("auxv", SecretOf(|of| Ok(of.process.program.borrow().auxiliary.clone()))),
     ("cgroup", Fixed("0::/\n")),
     ("cmdline", BytesOf(|of| joined(&of.process.program.borrow().arguments))),
     ("comm", SettingOf(|of| name(of) + "\n", set_name)),
@@ -43,8 +43,10 @@ pub const FILES: Table = &[
     ("task", Threads),
 ];
 
-fn joined(words: &[Vec<u8>]) -> Vec<u8> {
-    words.iter().flat_map(|word| word.iter().chain(&[0])).copied().collect()
+fn joined(words: &[Vec<u8>]) -> Answer<Vec<u8>> {
+    let mut all = fallible::with_capacity(words.iter().map(|word| word.len() + 1).sum())?;
+    all.extend(words.iter().flat_map(|word| word.iter().chain(&[0])));
+    Ok(all)
 }
 
 fn name(of: &Subject) -> String {

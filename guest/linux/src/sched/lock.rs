@@ -68,6 +68,13 @@ impl<T> Lock<T> {
         Lock { value: RefCell::new(value), next_ticket: Cell::new(0), turn: Cell::new(0), queue: WaitQueue::new() }
     }
 
+    /// Calls `with`, which must not wait, unless a thread has locked the value.
+    pub fn if_unlocked(&self, with: impl FnOnce(&mut T)) {
+        if let Ok(mut value) = self.value.try_borrow_mut() {
+            with(&mut value);
+        }
+    }
+
     /// Waits for this thread's turn, and locks the value.
     pub fn lock(&self) -> Locked<'_, T> {
         count_locks(1);

@@ -4,9 +4,11 @@ use alloc::rc::{Rc, Weak};
 use alloc::vec::Vec;
 use core::cell::{Cell, RefCell};
 
+use lockstep_heap::TryGrow;
+
 use super::{Task, Timer, at_deadline, cancel, current, make_ready, switch};
 use crate::clock::Deadline;
-use crate::errno::{Answer, RESTART};
+use crate::errno::{Answer, ENOMEM, RESTART};
 
 /// Is notified each time a queue is woken, as an `epoll` is for a file that it watches.
 pub trait Watcher {
@@ -44,6 +46,11 @@ impl WaitQueue {
     /// An empty queue.
     pub const fn new() -> Self {
         WaitQueue { waiters: RefCell::new(Vec::new()) }
+    }
+
+    /// Makes room for one more waiter. A wait for many queues needs this, because all of them may grow at once.
+    pub fn reserve(&self) -> Answer<()> {
+        self.waiters.borrow_mut().try_grow(1).map_err(|_| ENOMEM)
     }
 
     fn add_thread(&self, thread: &Rc<dyn Task>, wait: u64) {

@@ -266,7 +266,7 @@ fn send(process: &Rc<Process>, thread: Option<&Rc<Thread>>, sent: Sent, timer: O
     let bound = match timer {
         _ if !is_first && signal < FIRST_QUEUED && (timer.is_none() || sent.code != FROM_TIMER) => return Ok(false),
         Some(timer) => Bound::Timer(Rc::downgrade(timer)),
-        None => match charge(process) {
+        None => match charge(process).filter(|_| pending.borrow_mut().reserve()) {
             Some(charge) => Bound::Charged(charge),
             None if signal >= FIRST_QUEUED && sent.code < 0 => return Err(EAGAIN),
             None if is_first => Bound::First,

@@ -3,6 +3,8 @@
 use alloc::collections::VecDeque;
 use alloc::rc::Weak;
 
+use lockstep_heap::TryGrow;
+
 use crate::process::limits::Charge;
 use crate::signal::timer::Timer;
 use crate::signal::{FAULTS, Sent, bit};
@@ -28,6 +30,11 @@ impl Pending {
     /// The set of pending signals, one bit each.
     pub fn set(&self) -> u64 {
         self.set
+    }
+
+    /// Makes room for one more. Returns false if there is no memory.
+    pub(super) fn reserve(&mut self) -> bool {
+        self.sent.try_grow(1).is_ok()
     }
 
     pub(super) fn add(&mut self, sent: Sent, bound: Bound) {

@@ -44,12 +44,12 @@ pub fn close_range(r: &mut Registers) -> Answer {
         thread::current().unshare(true, false)?;
     }
     let files = Files::current();
-    for (descriptor, _) in files.all() {
-        if (first as u32..=last as u32).contains(&(descriptor as u32)) {
-            match flags as u32 & CLOSE_RANGE_CLOEXEC != 0 {
-                true => drop(files.close_on_exec(descriptor, Some(true))?),
-                false => drop(files.close(descriptor)?),
-            }
+    for descriptor in
+        files.starting_at((first as u32).into()).take_while(|&descriptor| descriptor as u32 <= last as u32)
+    {
+        match flags as u32 & CLOSE_RANGE_CLOEXEC != 0 {
+            true => drop(files.close_on_exec(descriptor, Some(true))?),
+            false => drop(files.close(descriptor)?),
         }
     }
     Ok(0)

@@ -209,6 +209,7 @@ pub fn readlinkat(r: &mut Registers) -> Answer {
 /// Writes a directory's entries as a sequence of `struct linux_dirent64`, or of the `old` `struct linux_dirent`, which
 /// has the type at its end.
 fn read_entries(r: &Registers, old: bool) -> Answer {
+    const MIN_ENTRY_BYTES: usize = 24;
     let [descriptor, buffer, room, ..] = r.arguments();
     let (open, room) = (Files::get(descriptor)?, (room as u32 as usize).min(64 << 10));
     let directory = open.file.as_any().downcast_ref::<Directory>().ok_or(ENOTDIR)?;
@@ -217,7 +218,7 @@ fn read_entries(r: &Registers, old: bool) -> Answer {
     }
     let (entries, mut position) = loop {
         let position = open.position.get();
-        let entries = directory.entries(position)?;
+        let entries = directory.entries(position, room / MIN_ENTRY_BYTES + 1)?;
         // Another thread may have read them while this one waited for the disk.
         if position == open.position.get() {
             break (entries, position);

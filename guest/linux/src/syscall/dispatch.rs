@@ -12,8 +12,8 @@ use lockstep_runtime::single::Single;
 
 use super::*;
 use crate::arch::entry::Registers;
-use crate::errno::{Answer, ENOSYS, Errno};
-use crate::memory::user;
+use crate::errno::{Answer, ENOMEM, ENOSYS, Errno};
+use crate::memory::{frames, user};
 use crate::process::resume;
 use crate::sched;
 
@@ -41,8 +41,11 @@ pub extern "C" fn system_call(registers: &mut Registers) -> bool {
     let number = registers.number;
     show_event(SHOW_CALLS, shown, thread::BEGINS_CALL, Some(number));
     sched::begin_call();
+    // Calls that wait keep their memory, so many of them could use up the reserve before one ends.
+    crate::pressure::relieve();
     let answer = match (seccomp::refusal(registers), CALLS.get(number as usize).copied().flatten()) {
         (Some(result), _) => Ok(result),
+        (None, _) if frames::is_exhausted() && crate::process::thread::current().is_ending() => Err(ENOMEM),
         (None, Some(serve)) => serve(registers),
         (None, None) => {
             report_unknown(number);

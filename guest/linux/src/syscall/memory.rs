@@ -20,7 +20,7 @@ use crate::ipc::shm;
 use crate::memory::frames::PAGE;
 use crate::memory::page_map::HIGHEST;
 use crate::memory::pages::Pages;
-use crate::memory::{self, Area, Backing, Code, fault, user};
+use crate::memory::{self, Area, Backing, Code, fallible, fault, user};
 
 /// The pages from `address` on, which must be the start of one.
 fn pages_at(address: u64, bytes: u64) -> Answer<Range<u64>> {
@@ -38,13 +38,13 @@ fn any(range: &Range<u64>, property: impl Fn(&Area) -> bool) -> bool {
 }
 
 /// The files and shared memory that a range shares, each with the numbers of its pages.
-fn shared_pages(range: &Range<u64>) -> Vec<(Rc<Pages>, Range<u64>)> {
+fn shared_pages(range: &Range<u64>) -> Answer<Vec<(Rc<Pages>, Range<u64>)>> {
     let part = |(start, area): (u64, &Area)| {
         let Backing::Pages(pages, first) = &area.backing else { return None };
         let index = |address: u64| first + (address.clamp(start, area.end) - start) / PAGE;
         area.shared.then(|| (pages.clone(), index(range.start)..index(range.end)))
     };
-    memory::current().borrow().areas_in(range).filter_map(part).collect()
+    fallible::collect(memory::current().borrow().areas_in(range).filter_map(part))
 }
 
 pub fn munmap(r: &mut Registers) -> Answer {
@@ -140,7 +140,7 @@ pub fn madvise(r: &mut Registers) -> Answer {
             stubs::detach(&range)?;
         }
         MADV_REMOVE if any(&range, |area| !area.shared || !area.may_write) => return Err(EACCES),
-        MADV_REMOVE if shared_pages(&range).into_iter().all(|(pages, numbers)| pages.remove(numbers)) => {}
+        MADV_REMOVE if shared_pages(&range)?.into_iter().all(|(pages, numbers)| pages.remove(numbers)) => {}
         MADV_REMOVE => return Err(EOPNOTSUPP),
         MADV_DONTFORK | MADV_DOFORK => {
             memory.borrow_mut().update(&range, |area| area.traits.not_inherited = advice == MADV_DONTFORK)?;
@@ -175,7 +175,7 @@ pub fn msync(r: &mut Registers) -> Answer {
         return Err(EBUSY);
     }
     if flags & MS_SYNC != 0 {
-        shared_pages(&range).iter().try_for_each(|(pages, _)| pages.sync())?;
+        shared_pages(&range)?.iter().try_for_each(|(pages, _)| pages.sync())?;
     }
     mapped(&range)
 }

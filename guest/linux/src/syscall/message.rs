@@ -7,6 +7,7 @@ use linux_raw_sys::net::{
     AF_UNIX, MSG_CMSG_CLOEXEC, MSG_CTRUNC, MSG_DONTWAIT, MSG_ERRQUEUE, MSG_NOSIGNAL, MSG_PEEK, MSG_TRUNC, MSG_WAITALL,
     SCM_CREDENTIALS, SCM_RIGHTS, SO_RCVLOWAT, SOL_SOCKET,
 };
+use lockstep_heap::TryGrow;
 
 use crate::arch::entry::Registers;
 use crate::clock;
@@ -82,7 +83,7 @@ fn piece(parts: &[Part], mut done: usize) -> Part {
 
 fn zeros(length: usize) -> Answer<Vec<u8>> {
     let mut bytes = Vec::new();
-    bytes.try_reserve_exact(length).map_err(|_| ENOBUFS)?;
+    bytes.try_grow_exact(length).map_err(|_| ENOBUFS)?;
     bytes.resize(length, 0);
     Ok(bytes)
 }

@@ -6,6 +6,7 @@ use linux_raw_sys::general::{
     IN_ACCESS, IN_MODIFY, O_APPEND, O_DSYNC, O_RDONLY, O_SYNC, O_WRONLY, RWF_APPEND, RWF_DSYNC, RWF_HIPRI, RWF_NOWAIT,
     RWF_SYNC,
 };
+use lockstep_heap::TryGrow;
 use lockstep_runtime::safepoint;
 
 use crate::arch::entry::Registers;
@@ -69,7 +70,7 @@ fn window(buffers: &Buffers, mut skip: usize, mut most: usize) -> impl Iterator<
 /// An empty buffer with room for this many bytes.
 pub fn buffer(bytes: usize) -> Answer<Vec<u8>> {
     let mut all = Vec::new();
-    all.try_reserve_exact(bytes).map_err(|_| ENOMEM)?;
+    all.try_grow_exact(bytes).map_err(|_| ENOMEM)?;
     Ok(all)
 }
 

@@ -122,8 +122,12 @@ impl Netlink {
     }
 
     fn deliver(&self, group: u32, bytes: Vec<u8>) {
-        self.held.set(self.held.get() + bytes.len());
-        self.inbox.borrow_mut().push_back((group, bytes));
+        if frames::admits(0) {
+            self.held.set(self.held.get() + bytes.len());
+            self.inbox.borrow_mut().push_back((group, bytes));
+        } else {
+            self.overrun.set(true);
+        }
         self.base.queue.wake();
     }
 

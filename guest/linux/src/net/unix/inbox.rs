@@ -4,6 +4,8 @@ use alloc::collections::VecDeque;
 use alloc::rc::Rc;
 use alloc::vec::Vec;
 
+use lockstep_heap::TryGrow;
+
 use super::name::{self, Name};
 use super::{Identity, Rights};
 use crate::errno::{Answer, ENOBUFS};
@@ -26,7 +28,7 @@ impl Packet {
     /// Takes the `rights` unless it fails.
     pub fn new(data: &[u8], from: Option<Rc<Name>>, sender: Identity, rights: &mut Option<Rights>) -> Answer<Self> {
         let mut bytes = Vec::new();
-        bytes.try_reserve_exact(data.len()).map_err(|_| ENOBUFS)?;
+        bytes.try_grow_exact(data.len()).map_err(|_| ENOBUFS)?;
         bytes.extend_from_slice(data);
         Ok(Packet { bytes, read: 0, from, sender, rights: rights.take() })
     }
@@ -61,6 +63,11 @@ impl Inbox {
     /// The open files in it.
     pub fn rights(&self) -> impl Iterator<Item = &Rights> {
         self.packets.iter().filter_map(|packet| packet.rights.as_ref())
+    }
+
+    /// Makes room for one more packet.
+    pub fn reserve(&mut self) -> Answer<()> {
+        self.packets.try_grow(1).map_err(|_| ENOBUFS)
     }
 
     pub fn push(&mut self, packet: Packet) {

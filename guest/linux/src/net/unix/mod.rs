@@ -352,6 +352,7 @@ impl Protocol for Unix {
             return Err(EAGAIN);
         }
         let sender = message.sender.unwrap_or_else(Identity::real);
+        receiver.inbox.borrow_mut().reserve()?;
         let packet = Packet::new(&bytes[..length], self.name.borrow().clone(), sender, &mut message.rights)?;
         receiver.inbox.borrow_mut().push(packet);
         receiver.base.queue.wake();

@@ -1,0 +1,61 @@
+//! The entries of a directory in memory. Each keeps its position, so a reader needs no other state.
+//!
+//! As in Linux's tmpfs, the newest come first. So a reader that adds or renames files still reaches the end.
+
+use alloc::collections::BTreeMap;
+use alloc::rc::Rc;
+
+/// Positions count down from here.
+const END: u64 = 1 << 62;
+
+pub struct Entries<T> {
+    by_name: BTreeMap<Rc<[u8]>, (u64, T)>,
+    by_position: BTreeMap<u64, Rc<[u8]>>,
+    newest: u64,
+}
+
+impl<T> Entries<T> {
+    pub fn new() -> Self {
+        Entries { by_name: BTreeMap::new(), by_position: BTreeMap::new(), newest: END }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.by_name.is_empty()
+    }
+
+    pub fn get(&self, name: &[u8]) -> Option<&T> {
+        self.by_name.get(name).map(|(_, value)| value)
+    }
+
+    /// A name that exists keeps its position, so that readers do not miss a file that is replaced.
+    pub fn insert(&mut self, name: &[u8], value: T) {
+        if let Some((_, old)) = self.by_name.get_mut(name) {
+            *old = value;
+            return;
+        }
+        let name = Rc::<[u8]>::from(name);
+        self.newest -= 1;
+        self.by_position.insert(self.newest, name.clone());
+        self.by_name.insert(name, (self.newest, value));
+    }
+
+    pub fn remove(&mut self, name: &[u8]) {
+        if let Some((position, _)) = self.by_name.remove(name) {
+            self.by_position.remove(&position);
+        }
+    }
+
+    /// The entries from a position on, each with the position after it.
+    pub fn starting_at(&self, position: u64) -> impl Iterator<Item = (&[u8], &T, u64)> {
+        self.by_position.range(position..).map(|(position, name)| (&**name, &self.by_name[name].1, position + 1))
+    }
+
+    /// All entries, sorted by name.
+    pub fn iter(&self) -> impl Iterator<Item = (&Rc<[u8]>, &T)> {
+        self.by_name.iter().map(|(name, (_, value))| (name, value))
+    }
+
+    pub fn into_values(self) -> impl Iterator<Item = T> {
+        self.by_name.into_values().map(|(_, value)| value)
+    }
+}
