@@ -1,7 +1,7 @@
 //! Tests that no program stops the machine: a fuzzer (`fuzzer/`) makes random system calls in a guest without a network
 //! card, on files in memory and on a disk. The run is recorded, and must replay as equivalent.
 //!
-//! `LOCKSTEP_SECONDS` sets the duration (`scripts/campaign system-calls`), and `LOCKSTEP_SEED` the calls.
+//! `LOCKSTEP_SECONDS` sets each test's duration (`scripts/campaign system-calls`), and `LOCKSTEP_SEED` the calls.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -35,15 +35,16 @@ fn build(at: &Path) {
     succeed(lockstep(["image", "make", "root.img", "root"]).current_dir(at));
 }
 
-/// Records one guest. Returns the fuzzer's numbers of rounds, of calls, and of calls that have succeeded.
-fn record(at: &Path, seed: u64, seconds: u64) -> Result<[u64; 3], String> {
+/// Records one guest. Returns the fuzzer's numbers of rounds, of calls, of those that have succeeded, and of shortages
+/// of memory.
+fn record(at: &Path, seed: u64, seconds: u64, memory: &str) -> Result<[u64; 4], String> {
     for old in ["disk.img", "disk.img.lockstep", "run.log"] {
         let _ = fs::remove_file(at.join(old));
     }
     File::create(at.join("disk.img")).unwrap().set_len(32 << 20).unwrap();
     succeed(Command::new("/usr/sbin/mke2fs").args(["-q", "-t", "ext4", "disk.img"]).current_dir(at));
     let options = "record --log run.log --digest-interval 1000 --memory 272 --root root.img --disk disk.img";
-    let mut host = lockstep(format!("{options} -- /fuzzer {seed} {seconds} /tmp /data").split(' '));
+    let mut host = lockstep(format!("{options} -- /fuzzer {seed} {seconds} {memory} /tmp /data").split(' '));
     let errors = File::create(at.join("errors.txt")).unwrap();
     let mut host = host.current_dir(at).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors).spawn().unwrap();
     let (output, (sender, lines)) = (BufReader::new(host.stdout.take().unwrap()), mpsc::channel());
@@ -75,21 +76,38 @@ fn replay(at: &Path) -> Result<(), String> {
     if is_equivalent { Ok(()) } else { Err(format!("the replay is not equivalent: {said}{errors}")) }
 }
 
-#[test]
-fn random_system_calls_neither_panic_nor_freeze_the_kernel() {
+/// `fuzzer/main.c` has the values of `memory`.
+fn fuzz(memory: &str) {
     let directory = tempfile::tempdir().unwrap();
     build(directory.path());
     let (mut seed, mut left) = (count_from("LOCKSTEP_SEED", 1), count_from("LOCKSTEP_SECONDS", 2));
     while left > 0 {
         let seconds = left.min(GUEST_SECONDS);
         println!("LOCKSTEP_SEED={seed}");
-        let run = record(directory.path(), seed, seconds).and_then(|counts| replay(directory.path()).map(|()| counts));
-        let [rounds, calls, successes] = match run {
+        let run = record(directory.path(), seed, seconds, memory)
+            .and_then(|counts| replay(directory.path()).map(|()| counts));
+        let [rounds, calls, successes, shortages] = match run {
             Ok(counts) => counts,
             Err(error) => panic!("{error}\n`lockstep replay run.log --strace` in {:?} shows why", directory.keep()),
         };
-        println!("{calls} calls in {rounds} rounds, of which {successes} succeeded");
+        println!("{calls} calls in {rounds} rounds, of which {successes} succeeded; {shortages} shortages");
+        assert!(shortages > 0 || memory == "ample", "memory was never {memory}");
         assert!(successes > calls / 20, "the calls get past the first checks");
         (seed, left) = (seed + rounds, left - seconds);
     }
+}
+
+#[test]
+fn random_system_calls_neither_panic_nor_freeze_the_kernel() {
+    fuzz("ample");
+}
+
+#[test]
+fn random_system_calls_survive_failing_allocations() {
+    fuzz("failing");
+}
+
+#[test]
+fn random_system_calls_survive_exhausted_memory() {
+    fuzz("scarce");
 }

@@ -1,5 +1,5 @@
 //! Tests what a Linux guest meets only after a long time, or with much data. Each program in `programs/ageing` asserts
-//! what holds on Linux.
+//! what holds on Linux. `LOCKSTEP_ROUNDS` multiplies the repetitions of `families.c`.
 
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
@@ -23,7 +23,25 @@ fn guest(directory: &Path, code: &str, options: &[&str]) -> Command {
 fn passes(code: &str) {
     let directory = tempfile::tempdir().unwrap();
     let output = guest(directory.path(), code, &[]).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
+    print!("{}", String::from_utf8_lossy(&output.stdout));
+    assert!(output.status.success(), "{}: {}", output.status, String::from_utf8_lossy(&output.stderr));
+}
+
+#[test]
+fn the_kernels_memory_levels_off_under_each_family_of_system_calls() {
+    let rounds = support::count_from("LOCKSTEP_ROUNDS", 1);
+    assert!(rounds > 0, "LOCKSTEP_ROUNDS is 0");
+    passes(&format!("#define ROUNDS {rounds}L\n{}", include_str!("programs/ageing/families.c")));
+}
+
+#[test]
+fn fragmentation_refuses_nothing_that_fits() {
+    passes(include_str!("programs/ageing/fragmentation.c"));
+}
+
+#[test]
+fn large_requests_with_little_memory_cause_no_panic() {
+    passes(include_str!("programs/ageing/large_requests.c"));
 }
 
 #[test]
@@ -73,7 +91,7 @@ fn timers_of_the_wall_clock_follow_its_step_after_a_pause() {
 }
 
 #[test]
-fn writes_through_a_mapping_survive_an_overflow_of_the_file_cache() {
+fn a_full_file_cache_keeps_recently_used_files_and_writes_through_mappings() {
     passes(include_str!("programs/ageing/mapped_writes.c"));
 }
 

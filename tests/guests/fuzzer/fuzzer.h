@@ -45,6 +45,8 @@ struct board {
     volatile long objects[3];
     // Whether a worker has changed one of the settings.
     volatile bool has_changed_settings;
+    // The workers that have opened their files, whether they may make calls, and the rounds with scarce memory.
+    _Atomic int prepared, may_begin, squeezes;
     // The calls that the kernel does not have.
     volatile bool missing[NUMBERS];
 };
@@ -96,6 +98,9 @@ static inline long below(struct thread *t, long end) { return next(&t->random) %
 static inline bool one_in(struct thread *t, long count) { return below(t, count) == 0; }
 #define PICK(t, ...) ({ const long choices[] = {__VA_ARGS__}; choices[below(t, COUNT(choices))]; })
 
+// main.c
+void set_number(const char *path, long number);
+
 // arguments.c
 long argument(struct thread *t, const char *kind);
 long boundary(struct thread *t);
@@ -103,7 +108,7 @@ long bad_address(struct thread *t);
 void *scratch(struct thread *t);
 
 // worker.c
-_Noreturn void work(uint64_t seed, struct progress *progress);
+_Noreturn void work(uint64_t seed, struct progress *progress, int fail_interval);
 void make_call(struct thread *t);
 void handler(int signal, siginfo_t *info, void *context);
 void restorer(void);

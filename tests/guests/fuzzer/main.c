@@ -1,16 +1,20 @@
-// The supervisor: fuzzer SEED SECONDS DIRECTORY...
+// The supervisor: fuzzer SEED SECONDS MEMORY DIRECTORY...
 //
 // In each round, a few workers make random calls in one of the directories. The seed of a round decides the calls of
 // each thread, and the next round has the next seed. The supervisor interrupts calls that wait, cleans up, and prints
 // a line at least once a second: if the lines stop, the kernel is frozen.
+//
+// MEMORY is `ample`, `failing` (the kernel injects failures of allocations) or `scarce` (it is fragmented and runs out).
 #include "fuzzer.h"
 #include <dirent.h>
 #include <ftw.h>
 #include <net/if.h>
+#include <sched.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/prctl.h>
 #include <sys/stat.h>
+#include <sys/sysinfo.h>
 #include <sys/utsname.h>
 #include <sys/wait.h>
 #include <time.h>
@@ -19,6 +23,7 @@ struct board *board;
 struct setting settings[];
 int setting_count;
 static long calls, successes;
+static bool is_failing, is_scarce;
 
 // Root's random calls would wreck a real system, and must reach no network.
 static bool is_isolated_guest(void) {
@@ -111,17 +116,54 @@ static void restore_settings(void) {
     board->has_changed_settings = false;
 }
 
+void set_number(const char *path, long number) {
+    int descriptor = open(path, O_WRONLY);
+    dprintf(descriptor, "%ld", number);
+    close(descriptor);
+}
+
+static long injected_failures(void) {
+    char text[4096] = "";
+    read(open("/proc/vmstat", O_RDONLY), text, sizeof text - 1);
+    return atol(strchr(strstr(text, "fail_injected"), ' '));
+}
+
+// Takes all that files may have, except for every sixteenth page.
+static void take_most_memory(void) {
+    int kept = memfd_create("kept", 0), gaps = memfd_create("gaps", 0);
+    for (long i = 0; !fallocate(kept, 0, 15 * i * PAGE, 15 * PAGE) && !fallocate(gaps, 0, i * PAGE, PAGE);) i++;
+    close(gaps);
+    set_number("/proc/self/oom_score_adj", -1000);
+}
+
+// Takes all but `left` bytes of the rest, and then lets the workers go on. The kernel kills them before this process.
+static _Noreturn void squeeze(long left) {
+    set_number("/proc/self/oom_score_adj", -900);
+    while (board->prepared < WORKERS) sched_yield();
+    char *at = mmap(0, 64 << 20, PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    for (struct sysinfo info; !sysinfo(&info) && info.freeram * info.mem_unit > left; at += PAGE) *at = 1;
+    board->squeezes++;
+    board->may_begin = true;
+    for (;;) pause();
+}
+
 static void run_round(uint64_t seed, const char *directory) {
     if (chdir(directory) || (mkdir("round", 0777), chown("round", 0, 0), chmod("round", 0777), chdir("round"))) {
         printf("seed %lu: cannot enter %s: %m\n", seed, directory);
         exit(1);
     }
     memset(board->threads, 0, sizeof board->threads);
+    board->prepared = 0, board->may_begin = !is_scarce;
     uint64_t state = seed;
     for (int w = 0; w < WORKERS; w++) {
         uint64_t own = next(&state);
-        if (fork() == 0) work(own, board->threads[w]);
+        if (fork() != 0) continue;
+        if (is_scarce) set_number("/proc/self/oom_score_adj", 0);
+        work(own, board->threads[w], is_failing ? 4 << own % 7 : 0);
     }
+    if (is_scarce && fork() == 0) squeeze(PAGE << next(&state) % 12);
+    // The round's time begins when memory is scarce, unless a process has ended before.
+    while (!board->may_begin && waitpid(-1, 0, WNOHANG) == 0) usleep(1000);
     supervise(seed);
     kill_all(seed);
     for (int w = 0; w < WORKERS; w++)
@@ -135,8 +177,8 @@ static void run_round(uint64_t seed, const char *directory) {
 }
 
 int main(int count, char **arguments) {
-    if (count < 4 || !is_isolated_guest()) {
-        fputs("usage: fuzzer SEED SECONDS DIRECTORY..., as the first process of a guest without a network card\n", stderr);
+    if (count < 5 || !is_isolated_guest()) {
+        fputs("usage: fuzzer SEED SECONDS MEMORY DIRECTORY..., as the first process of a guest without a network card\n", stderr);
         return 2;
     }
     setvbuf(stdout, 0, _IOLBF, 0);
@@ -144,10 +186,13 @@ int main(int count, char **arguments) {
     prctl(PR_SET_CHILD_SUBREAPER, 1);
     board = mmap(0, sizeof *board, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     ftw("/proc/sys", note_setting, 8);
+    is_failing = !strcmp(arguments[3], "failing"), is_scarce = !strcmp(arguments[3], "scarce");
+    if (is_scarce) take_most_memory();
     uint64_t first = strtoull(arguments[1], 0, 10), seed = first;
     long end_ms = now_ms() + 1000 * atol(arguments[2]);
-    do run_round(seed, arguments[3 + seed % (count - 3)]);
+    do run_round(seed, arguments[4 + seed % (count - 4)]);
     while (++seed, now_ms() < end_ms);
-    printf("done: %lu rounds, %ld calls, %ld successes\n", seed - first, calls, successes);
+    long shortages = is_scarce ? board->squeezes : injected_failures();
+    printf("done: %lu rounds, %ld calls, %ld successes, %ld shortages\n", seed - first, calls, successes, shortages);
     return 0;
 }

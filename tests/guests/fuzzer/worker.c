@@ -134,7 +134,7 @@ static void *map(long at, long bytes, int sharing) {
     return mapped;
 }
 
-void work(uint64_t seed, struct progress *progress) {
+void work(uint64_t seed, struct progress *progress, int fail_interval) {
     static struct thread threads[THREADS];
     // Leave the supervisor's group, session and console.
     setsid();
@@ -154,6 +154,8 @@ void work(uint64_t seed, struct progress *progress) {
                                      map(at + (1L << 31), SIGNAL_STACK_BYTES, MAP_PRIVATE), 0};
         for (int page = 0; page < SCRATCH_PAGES; page++) munmap(threads[i].scratch + (2 * page + 1) * PAGE, PAGE);
     }
+    for (board->prepared++; !board->may_begin;) usleep(1000);
+    if (fail_interval) set_number("/proc/self/fail-interval", fail_interval);
     if (one_in(threads, 2)) CALL(setresgid, 1000, 1000, 1000), CALL(setresuid, 1000, 1000, 1000);
     for (int i = 1; i < count; i++) pthread_create(&(pthread_t){0}, 0, run, &threads[i]);
     if (one_in(threads, 40)) {
