@@ -2,15 +2,18 @@
 //!
 //! As in Linux's tmpfs, the newest come first. So a reader that adds or renames files still reaches the end.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, btree_map};
 use alloc::rc::Rc;
+use core::iter::Map;
 
 /// Positions count down from here.
 const END: u64 = 1 << 62;
 
+type Name = Rc<[u8]>;
+
 pub struct Entries<T> {
-    by_name: BTreeMap<Rc<[u8]>, (u64, T)>,
-    by_position: BTreeMap<u64, Rc<[u8]>>,
+    by_name: BTreeMap<Name, (u64, T)>,
+    by_position: BTreeMap<u64, Name>,
     newest: u64,
 }
 
@@ -33,7 +36,7 @@ impl<T> Entries<T> {
             *old = value;
             return;
         }
-        let name = Rc::<[u8]>::from(name);
+        let name = Name::from(name);
         self.newest -= 1;
         self.by_position.insert(self.newest, name.clone());
         self.by_name.insert(name, (self.newest, value));
@@ -51,11 +54,20 @@ impl<T> Entries<T> {
     }
 
     /// All entries, sorted by name.
-    pub fn iter(&self) -> impl Iterator<Item = (&Rc<[u8]>, &T)> {
-        self.by_name.iter().map(|(name, (_, value))| (name, value))
+    pub fn iter(&self) -> impl Iterator<Item = (&Name, &T)> {
+        self.into_iter()
     }
 
     pub fn into_values(self) -> impl Iterator<Item = T> {
         self.by_name.into_values().map(|(_, value)| value)
+    }
+}
+
+impl<'a, T> IntoIterator for &'a Entries<T> {
+    type Item = (&'a Name, &'a T);
+    type IntoIter = Map<btree_map::Iter<'a, Name, (u64, T)>, fn((&'a Name, &'a (u64, T))) -> Self::Item>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.by_name.iter().map(|(name, (_, value))| (name, value))
     }
 }
