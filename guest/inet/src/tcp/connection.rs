@@ -144,8 +144,8 @@ pub(crate) struct Connection {
     pub(super) peer_max_segment: u16,
     /// The most data of a segment that we send.
     pub(super) segment: u64,
-    /// Hides the machine's uptime in timestamps.
-    pub(super) stamp_offset: u32,
+    /// Our last timestamp, and when it was sent. An offset hides the machine's uptime.
+    pub(super) stamped: (u32, u64),
     /// The peer's timestamp to echo, and when it came.
     pub(super) recent: (u32, u64),
 
@@ -233,7 +233,7 @@ impl Connection {
             own_max_segment,
             peer_max_segment: own_max_segment,
             segment: own_max_segment.into(),
-            stamp_offset,
+            stamped: (stamp_offset.wrapping_add((context.now / MILLISECOND) as u32), context.now),
             recent: (0, context.now),
             queue: Buffer::default(),
             acked: 0,
@@ -292,7 +292,10 @@ impl Connection {
     }
 
     pub(super) fn stamp(&self, now: u64) -> u32 {
-        self.stamp_offset.wrapping_add((now / MILLISECOND) as u32)
+        /// A peer whose clock has not jumped with ours would take a step of 25 days for one backwards.
+        const MAX_STEP_MS: u64 = 86_400_000;
+        let (last, since) = self.stamped;
+        last.wrapping_add((now / MILLISECOND - since / MILLISECOND).min(MAX_STEP_MS) as u32)
     }
 
     /// The shift of the windows that we send.

@@ -5,8 +5,10 @@ use super::segment::{Segment, position};
 use super::timers::{ACK_DELAY_NS, TIME_WAIT_NS, Timer};
 use crate::{Device, Error, MILLISECOND, SECOND};
 
-/// After this long, the peer's timestamps may have wrapped around.
-const STAMP_LIFE_NS: u64 = 24 * 86_400 * SECOND;
+/// How long a segment can be in the network (RFC 9293).
+const MAX_SEGMENT_LIFETIME_NS: u64 = 120 * SECOND;
+/// How far timestamps advance in that time. The fastest count microseconds, as Linux can.
+const MAX_STAMP_AGE: u32 = (MAX_SEGMENT_LIFETIME_NS / 1000) as u32;
 /// The time between answers to invalid segments without data. Two confused ends would otherwise answer each other for
 /// ever.
 const QUIET_NS: u64 = 500 * MILLISECOND;
@@ -53,8 +55,7 @@ impl Connection {
         }
         let Some(ack) = segment.ack else { return Verdict::Nothing };
         let stamps = segment.stamps.filter(|_| self.timestamps);
-        let is_old =
-            stamps.is_some_and(|stamps| is_before(stamps.value, self.recent.0) && now - self.recent.1 < STAMP_LIFE_NS);
+        let is_old = stamps.is_some_and(|stamps| self.is_old_duplicate(stamps.value, now));
         let length = data.len() as i64 + i64::from(segment.fin);
         let is_behind = if length == 0 { start < next } else { start + length <= next };
         if is_old || is_behind || start > self.receiver.window_end.max(self.receiver.next) as i64 {
@@ -94,6 +95,13 @@ impl Connection {
         self.follow_urgent(segment, start);
         self.receive_data(start, data, segment.fin, context);
         Verdict::Nothing
+    }
+
+    /// Whether a segment with this timestamp was overtaken by one that has arrived (PAWS). RFC 7323 believes that for 24
+    /// days, which silences a connection whose peer's clock has advanced by 25 days more than ours, as in a pause.
+    fn is_old_duplicate(&self, stamp: u32, now: u64) -> bool {
+        let (recent, since) = self.recent;
+        (1..=MAX_STAMP_AGE).contains(&recent.wrapping_sub(stamp)) && now - since < MAX_SEGMENT_LIFETIME_NS
     }
 
     /// Takes the answer to our SYN.

@@ -94,8 +94,9 @@ impl Connection {
         }
     }
 
-    fn stamps(&self, now: u64) -> Option<Stamps> {
-        self.timestamps.then(|| Stamps { value: self.stamp(now), echo: self.recent.0 })
+    fn stamps(&mut self, now: u64) -> Option<Stamps> {
+        self.stamped = (self.stamp(now), now);
+        self.timestamps.then_some(Stamps { value: self.stamped.0, echo: self.recent.0 })
     }
 
     /// The window that could be offered now.

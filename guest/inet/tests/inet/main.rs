@@ -8,6 +8,7 @@ mod members;
 mod network;
 mod streams;
 mod transfer;
+mod wraps;
 
 /// The seeds of a test that usually runs `usual` of them. Prints each, so that a failure names its seed.
 fn seeds(usual: u64) -> impl Iterator<Item = u64> {
