@@ -80,7 +80,7 @@ fn a_guest_that_waits_goes_on_waiting_in_another_machine() {
         typist: Some(seed),
         typed_bytes: 2000,
         deadline: Duration::from_secs(3),
-        is_safe: false,
+        ..Recording::default()
     };
     for command_line in ["transcript tick hz=1000", "shell hz=1000", "ticker hz=1000"] {
         total.add(&moves_of(command_line, how, seed, 120));

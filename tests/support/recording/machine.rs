@@ -114,6 +114,8 @@ pub struct Recording {
     pub deadline: Duration,
     /// Whether the machine runs in safe mode.
     pub is_safe: bool,
+    /// What the guest's clock shows at the boot.
+    pub uptime_ns: u64,
 }
 
 impl Default for Recording {
@@ -124,6 +126,7 @@ impl Default for Recording {
             typed_bytes: 600,
             deadline: DEADLINE,
             is_safe: false,
+            uptime_ns: 0,
         }
     }
 }
@@ -168,7 +171,7 @@ pub fn record_with(
     disk: impl FnOnce(&Arc<HostEvents>) -> Arc<dyn Disk>,
 ) -> Ran {
     let mut machine = Machine::new(boot, Tracking::On).expect("a machine");
-    let world = HostEvents::new(machine.safepoints(), 0, 0);
+    let world = HostEvents::new(machine.safepoints(), how.uptime_ns, 0);
     if how.is_safe {
         machine.safe_mode().force();
     }

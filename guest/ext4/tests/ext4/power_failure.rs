@@ -41,6 +41,13 @@ impl Expected {
     }
 }
 
+/// Gives the first transaction of an unused journal this sequence number.
+fn with_sequence(mut image: Vec<u8>, sequence: u32) -> Vec<u8> {
+    let superblock = image.chunks_mut(1024).find(|block| block.starts_with(b"\xc0\x3b\x39\x98\0\0\0\x04")).unwrap();
+    superblock[0x18..0x1c].copy_from_slice(&sequence.to_be_bytes());
+    image
+}
+
 /// Executes operations until the power fails.
 fn work(image: Vec<u8>, random: &mut Random) -> (Disk, Expected) {
     let disk = Disk::failing(image, 8 + random.below(500));
@@ -91,7 +98,9 @@ fn a_power_failure_leaves_one_moment_and_everything_committed() {
     ];
     for seed in seed..seed + rounds {
         let mut random = Random::new(seed);
-        let (disk, expected) = work(random.pick(&images).clone(), &mut random);
+        // The journal's sequence numbers wrap within its first transactions.
+        let image = with_sequence(random.pick(&images).clone(), u32::MAX - (seed % 8) as u32);
+        let (disk, expected) = work(image, &mut random);
         let tear_superblock = random.below(2) == 0;
         let left = disk.after_power_failure(&mut random, tear_superblock);
         let when = |what: &str| format!("LOCKSTEP_SEED={seed}, {what}");

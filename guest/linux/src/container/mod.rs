@@ -140,7 +140,9 @@ impl Container {
 
     /// Sends a signal to its first process.
     pub fn signal(&self, signal: u32) {
-        if let Ok(first) = process::find(self.namespace.first.get()) {
+        if let Ok(first) = process::find(self.namespace.first.get())
+            && Rc::ptr_eq(&first.namespace, &self.namespace)
+        {
             signal::send_to_process(&first, Sent::by_kernel(signal));
         }
     }

@@ -17,14 +17,15 @@ use crate::fs::notify::{Event, Listener, RENAMED_WITHIN, Subscription};
 use crate::fs::{TYPE, mode};
 use crate::process::credentials::{self, Credentials};
 use crate::process::namespace::{meant, shown};
-use crate::process::{self, Process};
+use crate::process::{self, Process, ids};
 use crate::sched::Watcher;
 use crate::signal::{self, Sent};
 
 /// Who gets the signals of an open file.
 pub struct Owner {
-    /// `struct f_owner_ex`: one of `F_OWNER_…`, and a number; 0 for nobody.
-    pub target: Cell<[u32; 2]>,
+    /// One of `F_OWNER_…`.
+    kind: Cell<u32>,
+    target: ids::Reference,
     /// 0: `SIGIO` without details.
     pub signal: Cell<u32>,
     /// The rights of whoever has named the target.
@@ -35,8 +36,8 @@ impl Owner {
     /// The owner of an open file.
     pub fn of(open: &Open) -> Rc<Self> {
         open.attached().unwrap_or_else(|| {
-            let (target, sender) = (Cell::new([F_OWNER_TID, 0]), RefCell::new(credentials::current()));
-            open.attach(Rc::new(Owner { target, signal: Cell::new(0), sender }))
+            let (target, sender) = (ids::Reference::new(0), RefCell::new(credentials::current()));
+            open.attach(Rc::new(Owner { kind: Cell::new(F_OWNER_TID), target, signal: Cell::new(0), sender }))
         })
     }
 
@@ -50,21 +51,22 @@ impl Owner {
         if id != 0 && !exists {
             return Err(ESRCH);
         }
-        self.target.set([kind, id]);
+        self.kind.set(kind);
+        self.target.set(id);
         self.sender.replace(credentials::current());
         Ok(0)
     }
 
     /// Its target, as the running program knows it.
     pub fn shown_target(&self) -> [u32; 2] {
-        let [kind, id] = self.target.get();
-        [kind, shown(id)]
+        [self.kind.get(), shown(self.target.get())]
     }
 
     /// Makes the running process the owner, unless there is one.
     pub fn claim(&self) {
-        if self.target.get()[1] == 0 {
-            self.target.set([F_OWNER_PID, process::current().id]);
+        if self.target.get() == 0 {
+            self.kind.set(F_OWNER_PID);
+            self.target.set(process::current().id);
             self.sender.replace(credentials::current());
         }
     }
@@ -90,7 +92,7 @@ impl Owner {
             let is_receiver = |user: &u32| [who.real_user, who.saved_user].contains(user);
             sender.user == 0 || [sender.real_user, sender.user].iter().any(is_receiver)
         };
-        match self.target.get() {
+        match [self.kind.get(), self.target.get()] {
             [_, 0] => {}
             [F_OWNER_TID, id] => {
                 if let Some(thread) = process::find_thread(id).ok().filter(|thread| may(&thread.process)) {

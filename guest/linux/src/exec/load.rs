@@ -2,7 +2,7 @@
 
 use alloc::rc::Rc;
 use alloc::vec::Vec;
-use core::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use linux_raw_sys::auxvec::{
     AT_BASE, AT_CLKTCK, AT_EGID, AT_ENTRY, AT_EUID, AT_EXECFN, AT_FLAGS, AT_GID, AT_HWCAP, AT_MINSIGSTKSZ, AT_NULL,
@@ -30,7 +30,7 @@ use crate::random;
 const STACK: u64 = 128 << 10;
 
 /// The number of programs that were loaded.
-static LOADED: AtomicU32 = AtomicU32::new(0);
+static LOADED: AtomicU64 = AtomicU64::new(0);
 
 /// The interpreter of a script and its argument, or `None` if the file is no script.
 fn script(dentry: &Dentry) -> Option<Vec<Vec<u8>>> {
@@ -124,7 +124,7 @@ pub fn execute(
     let short = file.path().rsplit(|&byte| byte == b'/').next().unwrap_or_default().to_vec();
     process.program.replace(Program {
         // Never 0, which stands for no program.
-        number: LOADED.fetch_add(1, Relaxed) % u32::MAX + 1,
+        number: (LOADED.fetch_add(1, Relaxed) % u64::from(u32::MAX)) as u32 + 1,
         file: Some((file, running)),
         name: short[..short.len().min(15)].to_vec(),
         arguments: arguments.into(),

@@ -3,7 +3,7 @@
 use alloc::collections::BTreeMap;
 use alloc::rc::{Rc, Weak};
 use alloc::vec::Vec;
-use core::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
+use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use linux_raw_sys::general::{IN_DELETE_SELF, IN_ISDIR, IN_MOVE_SELF, IN_MOVED_FROM, IN_MOVED_TO};
 use lockstep_runtime::single::Single;
@@ -101,8 +101,10 @@ pub fn name(directory: &Dentry, name: &[u8], mask: u32, is_directory: bool) {
 
 /// Reports that a file has moved from one directory and name to another.
 pub fn moved(file: &Dentry, from: (&Dentry, &[u8]), to: (&Dentry, &[u8])) {
-    static COOKIE: AtomicU32 = AtomicU32::new(1);
-    let event = Event { cookie: COOKIE.fetch_add(1, Relaxed), ..Event::default() };
+    /// Starts just before the cookies wrap, so that every guest gets there.
+    static MOVES: AtomicU64 = AtomicU64::new(u32::MAX as u64 - 8);
+    // 0 means that an event has no partner.
+    let event = Event { cookie: (MOVES.fetch_add(1, Relaxed) % u64::from(u32::MAX)) as u32 + 1, ..Event::default() };
     let within = if core::ptr::eq(from.0, to.0) { RENAMED_WITHIN } else { 0 };
     tell(from.0, Event { mask: IN_MOVED_FROM | within | kind(file), name: from.1, ..event });
     tell(to.0, Event { mask: IN_MOVED_TO | kind(file), name: to.1, ..event });

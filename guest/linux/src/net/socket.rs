@@ -37,7 +37,7 @@ pub struct Class {
 /// The state that each socket has.
 pub struct Base {
     pub class: Class,
-    /// Its inode number.
+    /// No other socket has had it.
     pub number: u64,
     /// The user who has made it.
     pub user: u32,
@@ -49,6 +49,11 @@ pub struct Base {
 }
 
 impl Base {
+    /// Its inode number. As on Linux, that wraps at 32 bits, which is all that `sock_diag` can report.
+    pub fn inode(&self) -> u64 {
+        (self.number - 1) % u64::from(u32::MAX) + 1
+    }
+
     pub fn new(class: Class) -> Self {
         static LAST: AtomicU64 = AtomicU64::new(10_000);
         Base {
@@ -240,7 +245,7 @@ impl File for Socket {
     }
 
     fn attributes(&self) -> Attributes {
-        let Base { number, user, .. } = *self.0.base();
+        let (number, user) = (self.0.base().inode(), self.0.base().user);
         Attributes {
             system: system::NAMELESS,
             number,

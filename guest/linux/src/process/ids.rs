@@ -3,6 +3,7 @@
 use alloc::collections::BTreeMap;
 use alloc::rc::Rc;
 use alloc::vec::Vec;
+use core::cell::Cell;
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use linux_raw_sys::general::{CAP_SYS_ADMIN, CAP_SYS_RESOURCE, RLIMIT_NPROC};
@@ -31,6 +32,37 @@ pub static PROCESSES: Single<BTreeMap<u32, Rc<Process>>> = Single::new(BTreeMap:
 /// The threads of these processes.
 pub static THREADS: Single<BTreeMap<u32, Rc<Thread>>> = Single::new(BTreeMap::new());
 
+/// How many [`Reference`]s each number has.
+static REFERENCES: Single<BTreeMap<u32, usize>> = Single::new(BTreeMap::new());
+
+/// The number of a target of signals, or 0. New processes skip it, also after the target has ended.
+pub struct Reference(Cell<u32>);
+
+impl Reference {
+    pub fn new(id: u32) -> Self {
+        *REFERENCES.borrow_mut().entry(id).or_default() += 1;
+        Reference(Cell::new(id))
+    }
+
+    pub fn get(&self) -> u32 {
+        self.0.get()
+    }
+
+    pub fn set(&self, id: u32) {
+        self.0.swap(&Self::new(id).0);
+    }
+}
+
+impl Drop for Reference {
+    fn drop(&mut self) {
+        let references = &mut *REFERENCES.borrow_mut();
+        match references.get_mut(&self.get()) {
+            Some(count @ 2..) => *count -= 1,
+            _ => _ = references.remove(&self.get()),
+        }
+    }
+}
+
 /// How many threads, and how many processes, may exist. Their kernel stacks then take a quarter of the memory.
 pub fn most() -> u64 {
     (frames::usage().1 / 32).min(1 << 16)
@@ -49,6 +81,11 @@ pub fn all_threads() -> Vec<Rc<Thread>> {
 /// The process of this number.
 pub fn find(id: u32) -> Answer<Rc<Process>> {
     PROCESSES.borrow_mut().get(&id).cloned().ok_or(ESRCH)
+}
+
+/// Whether a process still has its number. After its parent has waited for it, another one may get that.
+pub fn is_listed(process: &Rc<Process>) -> bool {
+    find(process.id).is_ok_and(|found| Rc::ptr_eq(&found, process))
 }
 
 /// The thread of this number, whatever its process.
@@ -105,8 +142,8 @@ fn take(wanted: Option<u32>) -> Answer<u32> {
         Some(id) if is_used(id) => Err(EEXIST),
         Some(id) => Ok(id),
         None => {
-            let id =
-                (next..limit).chain(LOWEST_REUSED as u32..next.min(limit)).find(|&id| !is_used(id)).ok_or(EAGAIN)?;
+            let is_free = |id: &u32| !is_used(*id) && !REFERENCES.borrow_mut().contains_key(id);
+            let id = (next..limit).chain(LOWEST_REUSED as u32..next.min(limit)).find(is_free).ok_or(EAGAIN)?;
             LAST.store(id.into(), Relaxed);
             Ok(id)
         }

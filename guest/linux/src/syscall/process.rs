@@ -187,7 +187,10 @@ pub fn waitid(r: &mut Registers) -> Answer {
         (P_PID, id @ 1..) => (Which::Process(id as u32), true),
         (P_PGID, 0) => (Which::Group(process::current().group.get()), true),
         (P_PGID, id @ 1..) => (Which::Group(meant(id as u32)), true),
-        (P_PIDFD, 0..) => (Which::Process(ProcessFile::get(id)?.id), Files::get(id)?.waits()),
+        (P_PIDFD, 0..) => {
+            let child = Some(ProcessFile::get(id)?).filter(process::ids::is_listed).ok_or(ECHILD)?;
+            (Which::Process(child.id), Files::get(id)?.waits())
+        }
         _ => return Err(EINVAL),
     };
     let found = wait_for_child(which, if waits { options } else { options | WNOHANG })?;

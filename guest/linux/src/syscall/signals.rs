@@ -151,8 +151,7 @@ pub fn pidfd_send_signal(r: &mut Registers) -> Answer {
         return Err(EINVAL);
     }
     let process = ProcessFile::get(descriptor)?;
-    // Its parent may have waited for it, and another process may have its number.
-    if !process::find(process.id).is_ok_and(|found| Rc::ptr_eq(&found, &process)) {
+    if !ids::is_listed(&process) {
         return Err(ESRCH);
     }
     let sent = match user::get_option::<u32>(info)? {

@@ -20,7 +20,7 @@ use crate::fs::files::File;
 use crate::fs::{Attributes, mode};
 use crate::memory::user;
 use crate::process::namespace::{meant, shown};
-use crate::process::{self, thread};
+use crate::process::{self, ids, thread};
 use crate::sched::WaitQueue;
 use crate::signal;
 use crate::tty::line::{self, Stream};
@@ -121,7 +121,7 @@ pub struct Terminal {
     /// The session that it controls, or 0.
     pub session: Cell<u32>,
     /// The process group in the foreground, which gets signals from the keyboard.
-    pub foreground: Cell<u32>,
+    pub foreground: ids::Reference,
     /// How many times it is open; `None` before it was opened for the first time.
     pub users: Cell<Option<usize>>,
     /// Whether the other end was closed.
@@ -142,7 +142,7 @@ impl Terminal {
             ended: Cell::new(false),
             written: RefCell::default(),
             session: Cell::new(session),
-            foreground: Cell::new(session),
+            foreground: ids::Reference::new(session),
             users: Cell::new(None),
             hung_up: Cell::new(false),
             queue: WaitQueue::new(),

@@ -129,7 +129,7 @@ pub fn all() -> impl Iterator<Item = (Summary, u64)> {
         let summary = inspect(|stack| stack.summary(id))?;
         let listed =
             summary.local.port != 0 && (summary.protocol != inet::Protocol::Tcp || summary.state != State::Closed);
-        listed.then(|| (summary, network::watcher(id).map_or(0, |socket| socket.base.number)))
+        listed.then(|| (summary, network::watcher(id).map_or(0, |socket| socket.base.inode())))
     })
 }
 

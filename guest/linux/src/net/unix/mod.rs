@@ -32,7 +32,7 @@ use crate::memory::frames;
 use crate::process::namespace::{meant, shown};
 use crate::process::{self, credentials};
 
-/// All unix sockets, by inode number.
+/// All unix sockets, by number.
 static ALL: Single<BTreeMap<u64, Weak<Unix>>> = Single::new(BTreeMap::new());
 
 /// A process, a user and a group: `struct ucred`.
@@ -133,8 +133,8 @@ pub fn all() -> impl Iterator<Item = Summary> {
             Peering::None => (State::Closed, socket.queued().unwrap_or_default()),
         };
         let name = socket.name.borrow().as_ref().map(|name| name.path.clone()).unwrap_or_default();
-        let peer = socket.peer().map(|peer| peer.base.number);
-        Summary { number: socket.base.number, kind: socket.base.class.kind, state, name, peer, queued }
+        let peer = socket.peer().map(|peer| peer.base.inode());
+        Summary { number: socket.base.inode(), kind: socket.base.class.kind, state, name, peer, queued }
     })
 }
 
