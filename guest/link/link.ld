@@ -27,11 +27,18 @@ SECTIONS {
     .note.pvh : AT(ADDR(.note.pvh) - image_offset) { KEEP(*(.note.pvh)) KEEP(*(.note.lockstep)) } :note :rodata
     .rodata   : AT(ADDR(.rodata) - image_offset) { *(.rodata .rodata.*) } :rodata
     . = ALIGN(4096);
+    text_start = .;
     .text     : AT(ADDR(.text) - image_offset) { *(.text.ring0) *(.text .text.*) } :text
     . = ALIGN(4096);
+    text_end = .;
     .data     : AT(ADDR(.data) - image_offset) { *(.page_tables) *(.data .data.*) *(.got .got.*) } :data
     . = ALIGN(4096);
-    .bss      : AT(ADDR(.bss) - image_offset) { *(.bss .bss.*) *(COMMON) } :data
+    .bss      : AT(ADDR(.bss) - image_offset) {
+        *(.bss .bss.[!.]* .bss..L*) *(COMMON)
+        /* Whole pages that a kernel reaches by their physical addresses, and does not map with its image. */
+        unmapped_start = .;
+        *(.bss..unmapped)
+    } :data
     . = ALIGN(4096);
     image_end = .;
 

@@ -92,6 +92,15 @@ fn java() {
 }
 
 #[test]
+fn java_saves_its_registers_through_the_kernel() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let library = directory.path().join("saves.so").display().to_string();
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/guests/programs/java_saves.c");
+    assert!(Command::new("gcc").args(["-shared", "-fPIC", "-o", &library, source]).status().expect("gcc").success());
+    works(&["env", &format!("LD_PRELOAD={library}"), "java", "-version"], &["java", &library]);
+}
+
+#[test]
 fn java_sees_the_guests_processor() {
     let script = "java -Xlog:os+cpu -version | grep CPU: | grep -v ' adx' && echo done";
     works(&["bash", "-c", script], &["java"]);

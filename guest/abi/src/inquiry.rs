@@ -31,6 +31,12 @@ unsafe impl Sync for Anchor {}
 pub const SELECTORS: (u64, u64) = (0x33, 0x2b);
 /// Room for an answer, in bytes.
 pub const ANSWER_BYTES: usize = 64 << 10;
+/// Where a debugger adds memory of its own, which the kernel maps at the same addresses in every address space.
+#[doc(hidden)]
+pub const DEBUGGER_MEMORY: core::ops::Range<u64> = crate::pv::BASE + 0x1_0000..crate::pv::BASE + 0x2_c000;
+/// Its only page with code.
+#[doc(hidden)]
+pub const DEBUGGER_CODE: u64 = DEBUGGER_MEMORY.start + 0x2000;
 /// There is no such thing, or the kernel stands in the middle of changing it.
 pub const NO_ANSWER: u64 = u64::MAX;
 

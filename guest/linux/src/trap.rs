@@ -4,6 +4,7 @@ use linux_raw_sys::general::{
     FPE_FLTDIV, FPE_FLTINV, FPE_FLTOVF, FPE_FLTRES, FPE_FLTUND, SIGBUS, SIGFPE, SIGILL, SIGSEGV, SIGTRAP,
 };
 use lockstep_rewriter::Transcendental;
+use lockstep_rewriter::unrewritten::REPLACED_FXSAVE;
 use lockstep_runtime::safepoint;
 
 use crate::arch::entry::{self, Registers};
@@ -170,7 +171,7 @@ fn handle(registers: &mut Registers, error: u64) {
         copy
     } else if matches!(vector, INVALID_OPCODE | GENERAL_PROTECTION) && (emulate(registers) || compute_x87(registers)) {
         registers.rip
-    } else if vector == INVALID_OPCODE && memory::user::get(registers.rip) == Ok(emulate::REPLACED_FXSAVE) {
+    } else if vector == INVALID_OPCODE && memory::user::get(registers.rip) == Ok(REPLACED_FXSAVE) {
         emulate::fxsave(registers).unwrap_or_else(|address| page_fault(registers, address, WRITE));
         registers.rip
     } else {

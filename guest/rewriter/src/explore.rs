@@ -43,14 +43,20 @@ pub fn find(
     Ok(functions)
 }
 
-/// Whether a program is likely to have this instruction, whose bytes `code` begins with.
-pub fn is_plausible(image: &Image, instruction: &Instruction, code: &[u8]) -> bool {
+/// Whether programs use this kind of instruction, whose bytes `code` begins with.
+pub fn is_usual(instruction: &Instruction, code: &[u8]) -> bool {
     let is_odd = match code {
         // `add [rax], al`; segment registers, absolute addresses, far branches, interrupts, and relics.
         [0, 0, ..] | [0x8c | 0x8e | 0xa0..=0xa3 | 0xc2 | 0xc8 | 0xca | 0xcb | 0xcd | 0xcf, ..] => true,
         [0xd7 | 0xe0 | 0xe1 | 0xf1, ..] => true,
         _ => instruction.is_call_far_indirect() || instruction.is_jmp_far_indirect(),
     };
+    let is_forbidden = instruction.is_privileged() && instruction.code() != Code::Hlt;
+    !(instruction.is_invalid() || is_odd || is_forbidden)
+}
+
+/// Whether it is [usual](is_usual), and its operands fit this file.
+pub fn is_plausible(image: &Image, instruction: &Instruction, code: &[u8]) -> bool {
     let is_possible = |address| (image.start()..=image.end).contains(&address);
     let distance = instruction.memory_displacement64() as i64;
     let has_odd_operand = match instruction.memory_base() {
@@ -61,8 +67,7 @@ pub fn is_plausible(image: &Image, instruction: &Instruction, code: &[u8]) -> bo
     let target = (instruction.op0_kind() == OpKind::NearBranch64).then(|| instruction.near_branch_target());
     // A weak function that is missing has the address 0.
     let leads_nowhere = target.is_some_and(|target| target != 0 && !image.has_instructions(target));
-    let is_forbidden = instruction.is_privileged() && instruction.code() != Code::Hlt;
-    !(instruction.is_invalid() || is_odd || has_odd_operand || leads_nowhere || is_forbidden)
+    is_usual(instruction, code) && !has_odd_operand && !leads_nowhere
 }
 
 /// Adds the jump targets of bytes that are not known to be code, but may be.

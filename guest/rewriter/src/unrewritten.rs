@@ -1,11 +1,19 @@
 //! Searches code that runs as it is for instructions whose results differ in a replay.
+//!
+//! JIT compilers put constants among their code, so no pattern of bytes is patched without evidence that it is executed.
 
 use alloc::vec;
 use alloc::vec::Vec;
 
-use iced_x86::{Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic};
+use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction};
 
 use crate::Trapped;
+use crate::explore::is_usual;
+use crate::trapped::INVALID;
+
+/// `fxsave64 [rsp]`, with an invalid opcode in place of its prefix.
+#[doc(hidden)]
+pub const REPLACED_FXSAVE: [u8; 5] = [INVALID, 0x0f, 0xae, 0x04, 0x24];
 
 /// The name of a clock or random instruction whose opcode is in these bytes. It may be a part of another one, or data.
 pub fn may_have(code: &[u8]) -> Option<&'static str> {
@@ -23,33 +31,64 @@ pub fn may_have_cpuid(code: &[u8]) -> bool {
     code.windows(2).any(|bytes| bytes == [0x0f, 0xa2])
 }
 
-fn decode(code: &[u8], at: usize) -> impl Iterator<Item = Instruction> {
-    Decoder::with_ip(64, &code[at..], at as u64, DecoderOptions::NONE).into_iter()
+/// The offsets of what looks like the `fxsave64 [rsp]` after a `sub rsp, SIZE`, with which Java saves its registers.
+#[doc(hidden)]
+pub fn fxsave_candidates(code: &[u8]) -> impl Iterator<Item = usize> {
+    let is_save = |bytes: &[u8]| matches!(bytes, [0x48, 0x81, 0xec, _, _, 0, 0, 0x48, 0x0f, 0xae, 0x04, 0x24]);
+    (7..).zip(code.windows(12)).filter_map(move |(at, bytes)| is_save(bytes).then_some(at))
 }
 
-/// The start of the function that follows at this offset, if it begins by saving a register.
-fn next_function(code: &[u8], at: usize) -> Option<usize> {
-    let first = decode(code, at).find(|one| !matches!(one.mnemonic(), Mnemonic::Nop | Mnemonic::Int3))?;
-    (first.code() == iced_x86::Code::Push_r64).then_some(first.ip() as usize)
+/// The instruction at an offset. One that was replaced earlier reads as a `nop`, since the program goes on after it.
+fn decode(code: &[u8], at: usize) -> Option<Instruction> {
+    let rest = code.get(at..)?;
+    let mut instruction = Decoder::with_ip(64, rest, at as u64, DecoderOptions::NONE).into_iter().next()?;
+    let fxsave = rest.starts_with(&REPLACED_FXSAVE).then_some(REPLACED_FXSAVE.len());
+    if let Some(length) = fxsave.or(Trapped::decode(rest).map(|(_, length)| length)) {
+        instruction.set_code(Code::Nopd);
+        instruction.set_len(length);
+        instruction.set_ip(at as u64);
+    }
+    Some(instruction)
 }
 
-/// The instructions that direct jumps and calls within `code` reach from the one at offset `entry`, and perhaps those of
-/// the functions that follow without a gap.
-fn reached(code: &[u8], entry: usize, with_neighbours: bool) -> impl Iterator<Item = Instruction> {
+/// The instructions from an offset up to the next call or return, if no conditional jump is taken.
+fn trace(code: &[u8], at: usize) -> impl Iterator<Item = Instruction> {
+    /// Ends loops.
+    const MAX_INSTRUCTIONS: usize = 256;
+    let next = |one: &Instruction| match one.flow_control() {
+        FlowControl::Next | FlowControl::ConditionalBranch => decode(code, one.next_ip() as usize),
+        FlowControl::UnconditionalBranch => decode(code, one.near_branch_target() as usize),
+        _ => None,
+    };
+    core::iter::successors(decode(code, at), next).take(MAX_INSTRUCTIONS)
+}
+
+fn looks_like_code(code: &[u8], at: usize) -> bool {
+    trace(code, at).all(|one| is_usual(&one, &code[one.ip() as usize..]))
+}
+
+/// Whether code follows a call. Data may follow one that never returns, or whose target pops their address.
+fn is_followed_by_code(code: &[u8], call: &Instruction) -> bool {
+    let target = call.is_call_near().then(|| decode(code, call.near_branch_target() as usize)).flatten();
+    target.is_none_or(|first| first.code() != Code::Pop_r64) && looks_like_code(code, call.next_ip() as usize)
+}
+
+/// The instructions that direct jumps and calls within `code` reach from the one at offset `entry`. `returns` says
+/// whether to go on after a call.
+fn reached(code: &[u8], entry: usize, returns: fn(&[u8], &Instruction) -> bool) -> impl Iterator<Item = Instruction> {
     let (mut is_seen, mut starts) = (vec![false; code.len()], vec![entry]);
     core::iter::from_fn(move || {
         let is_new = |at: &usize| is_seen.get_mut(*at).is_some_and(|is_seen| !core::mem::replace(is_seen, true));
-        let at = core::iter::from_fn(|| starts.pop()).find(is_new)?;
-        // The program goes on after an instruction that was replaced earlier.
-        starts.extend(Trapped::decode(&code[at..]).map(|(_, length)| at + length));
-        let instruction = decode(code, at).next()?;
+        let instruction = decode(code, core::iter::from_fn(|| starts.pop()).find(is_new)?)?;
         let (next, target) = (instruction.next_ip() as usize, instruction.near_branch_target() as usize);
         match instruction.flow_control() {
-            FlowControl::Next | FlowControl::IndirectCall => starts.push(next),
-            FlowControl::Call if !instruction.is_call_near() => starts.push(next),
-            FlowControl::Call | FlowControl::ConditionalBranch => starts.extend([next, target]),
+            FlowControl::Next if instruction.code() != Code::Hlt => starts.push(next),
+            FlowControl::Call | FlowControl::IndirectCall => {
+                starts.extend(returns(code, &instruction).then_some(next));
+                starts.extend(instruction.is_call_near().then_some(target));
+            }
+            FlowControl::ConditionalBranch => starts.extend([next, target]),
             FlowControl::UnconditionalBranch => starts.push(target),
-            FlowControl::Return if with_neighbours => starts.extend(next_function(code, next)),
             _ => {}
         }
         Some(instruction)
@@ -60,7 +99,7 @@ fn reached(code: &[u8], entry: usize, with_neighbours: bool) -> impl Iterator<It
 /// `entry`.
 pub fn reaches(code: &[u8], entry: usize) -> Option<&'static str> {
     may_have(code)?;
-    reached(code, entry, false).find_map(|instruction| match Trapped::of(&instruction)? {
+    reached(code, entry, |_, _| true).find_map(|instruction| match Trapped::of(&instruction)? {
         Trapped::Rdtsc => Some("rdtsc"),
         Trapped::Rdtscp => Some("rdtscp"),
         Trapped::Random { .. } => Some("rdrand"),
@@ -72,12 +111,10 @@ pub fn reaches(code: &[u8], entry: usize) -> Option<&'static str> {
 /// The same for `cpuid`.
 #[doc(hidden)]
 pub fn reaches_cpuid(code: &[u8], entry: usize) -> bool {
-    may_have_cpuid(code)
-        && reached(code, entry, false).any(|instruction| Trapped::of(&instruction) == Some(Trapped::Cpuid))
+    may_have_cpuid(code) && reached(code, entry, |_, _| true).any(|one| one.code() == Code::Cpuid)
 }
 
-/// The bytes, with their offsets, that make `cpuid` and `xgetbv` trap in such code. A JIT compiler generates all its
-/// probes at once, and only the first causes a fetch fault. So this includes the neighbouring functions.
+/// The bytes, with their offsets, that make `cpuid` and `xgetbv` trap in such code.
 #[doc(hidden)]
 pub fn cpuid_patches(code: &[u8], entry: usize) -> Vec<(usize, u8)> {
     let patch = |instruction: Instruction| {
@@ -85,5 +122,29 @@ pub fn cpuid_patches(code: &[u8], entry: usize) -> Vec<(usize, u8)> {
         let (bytes, length) = trapped.encode(instruction.len());
         Some((instruction.ip() as usize..).zip(bytes).take(length))
     };
-    reached(code, entry, true).filter_map(patch).flatten().collect()
+    reached(code, entry, is_followed_by_code).filter_map(patch).flatten().collect()
+}
+
+/// The address that the bytes at an offset call before they push anything, as a following function would. `code` lies
+/// at the address `base`.
+fn callee(code: &[u8], base: u64, at: usize) -> Option<u64> {
+    let (before, call) = trace(code, at).zip(trace(code, at).skip(1)).find(|(_, one)| one.is_stack_instruction())?;
+    match (before.code(), call.code()) {
+        (_, Code::Call_rel32_64) => Some(base.wrapping_add(call.near_branch_target())),
+        (Code::Mov_r64_imm64, Code::Call_rm64) if before.op0_register() == call.op0_register() => {
+            Some(before.immediate64())
+        }
+        _ => None,
+    }
+}
+
+/// The same for Java's `fxsave`, in code at the address `base`. Its stubs share pages, and some first run after days. So,
+/// as in a file, one that `entry` does not reach counts with evidence: it goes on to call an address that
+/// `is_loaded_code`, which is only known at run time.
+#[doc(hidden)]
+pub fn fxsave_patches(code: &[u8], base: u64, entry: usize, is_loaded_code: impl Fn(u64) -> bool) -> Vec<(usize, u8)> {
+    let saves = reached(code, entry, is_followed_by_code).filter(|one| one.code() == Code::Fxsave64_m512byte);
+    let saves = Vec::from_iter(saves.map(|one| one.ip() as usize));
+    let has_evidence = |at| looks_like_code(code, at) && callee(code, base, at).is_some_and(&is_loaded_code);
+    fxsave_candidates(code).filter(|&at| saves.contains(&at) || has_evidence(at)).map(|at| (at, INVALID)).collect()
 }

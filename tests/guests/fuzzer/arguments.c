@@ -34,7 +34,7 @@ long boundary(struct thread *t) {
 
 // Nothing, the kernel's image, its map of all memory, the end of the address space, and addresses beyond that.
 long bad_address(struct thread *t) {
-    return PICK(t, 0, 0, 1, PAGE, 0x7f000000 - 4, 0x7f100000, 0xfee00000, 0x7f0000200000, 0x7ffffffff000,
+    return PICK(t, 0, 0, 1, PAGE, 0x7f000000 - 4, 0x7f100000, 0xfee00000, 0x7e8000200000, 0x7ffffffff000,
                 0x800000000000, INT64_MIN, INT64_MAX, -PAGE, -8, -1);
 }
 

@@ -122,6 +122,7 @@ fn all_registers_and_untouched_memory_can_be_read() {
 (gdb) print mapped
 ELF
 (gdb) print *(char *) 4096
+(gdb) print *(char *) 0x7f001000
 (gdb) info proc mappings
 [stack]
 (gdb) thread 2
@@ -134,7 +135,10 @@ ELF
     if is_x86_feature_detected!("avx2") {
         session += "\n(gdb) print $ymm3.v4_double\n{1.5, 2.5, 3.5, 4.5}";
     }
-    assert!(recorded.debug(&[], &session).contains("Cannot access memory at address 0x1000"));
+    let said = recorded.debug(&[], &session);
+    for address in ["0x1000", "0x7f001000"] {
+        assert!(said.contains(&format!("Cannot access memory at address {address}")), "{said}");
+    }
 }
 
 const WAITS_FOR_A_THREAD: &str = r#"

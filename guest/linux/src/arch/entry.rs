@@ -1,6 +1,7 @@
 //! Switches between programs and the kernel. They store a program's registers as [`Registers`].
 
 use core::mem::offset_of;
+use core::ops::Range;
 
 use lockstep_abi::pv::{LOG_FLAGS, NO_PREEMPTION};
 use lockstep_abi::{flags, thread};
@@ -117,6 +118,8 @@ unsafe extern "C" {
     static mut idt: [[u64; 2]; 48];
     static image_end: u8;
     static stack_guard: u8;
+    static text_start: u8;
+    static text_end: u8;
 
     fn ring0_syscall();
     fn ring0_breakpoint();
@@ -146,9 +149,14 @@ unsafe extern "C" {
     pub fn switch_stack(save: *mut u64, to: u64);
 }
 
+/// The pages with the kernel's code.
+pub fn text() -> Range<u64> {
+    &raw const text_start as u64..&raw const text_end as u64
+}
+
 /// Whether an address is in the kernel's code.
 pub fn is_kernel(rip: u64) -> bool {
-    (&raw const stack_guard as u64..&raw const image_end as u64).contains(&rip)
+    text().contains(&rip)
 }
 
 /// Model-specific registers of `syscall`.

@@ -215,9 +215,9 @@ trap_\vector:
 trap:
     and qword ptr [TOP - 24], ~(1 << 16)    // the resume flag is missing if KVM had to deliver the fault again
     mov rax, [TOP - 40]
-    cmp rax, offset stack_guard
+    cmp rax, offset text_start
     jb 1f
-    cmp rax, offset image_end
+    cmp rax, offset text_end
     jae 1f
     mov rsp, [TOP - 16]                 // a fault in the kernel: keep its stack and red zone for the report
     sub rsp, 128

@@ -2,6 +2,7 @@
 //! seen, the processor refuses `rdtsc` and `rdtscp`, if KVM has hardware virtualisation.
 
 use lockstep_rewriter::Trapped;
+use lockstep_rewriter::unrewritten::REPLACED_FXSAVE;
 
 use crate::arch::cpu;
 use crate::arch::entry::Registers;
@@ -17,10 +18,7 @@ pub fn cpuid(registers: &mut Registers) {
     (registers.rax, registers.rbx, registers.rcx, registers.rdx) = (rax, rbx, rcx, rdx);
 }
 
-/// `fxsave64 [rsp]` in generated code, with an invalid opcode in place of its prefix.
-pub const REPLACED_FXSAVE: [u8; 5] = [0x06, 0x0f, 0xae, 0x04, 0x24];
-
-/// Stores what that instruction would. If that fails, returns the address of the fault.
+/// Stores what a [replaced `fxsave`](REPLACED_FXSAVE) would. If that fails, returns the address of the fault.
 pub fn fxsave(registers: &mut Registers) -> Result<(), u64> {
     user::check(registers.rsp, 1, true).map_err(|_| registers.rsp)?;
     let area = user::output(registers.rsp, XMM.end).map_err(|_| registers.rsp + XMM.end as u64 - 1)?;

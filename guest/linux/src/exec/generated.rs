@@ -9,6 +9,7 @@ use alloc::format;
 use alloc::rc::Rc;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::ops::Range;
 
 use lockstep_rewriter::unrewritten;
 use lockstep_runtime::single::Single;
@@ -17,11 +18,10 @@ use lockstep_runtime::{pv, report};
 use crate::arch::cpu;
 use crate::arch::entry::Registers;
 use crate::clock;
-use crate::exec::emulate::REPLACED_FXSAVE;
 use crate::memory::fault::Stale;
 use crate::memory::frames::{self, PAGE};
 use crate::memory::page_map::is_program;
-use crate::memory::{self, user};
+use crate::memory::{self, Area, Code, user};
 use crate::process::thread;
 use crate::sched::{self, Timer};
 use crate::tty::line;
@@ -29,7 +29,7 @@ use crate::tty::line;
 /// For this long after a program has got memory for code, its code counts as new.
 const NEW_NS: u64 = 2_000_000_000;
 
-/// How often the pages of one address space are watched.
+/// How often the pages of one address space are watched since its last patch.
 const MAX_WATCHES: u32 = 32;
 
 /// When the last code stops being new.
@@ -108,9 +108,10 @@ impl Drop for Unchecked {
 /// The running program has got a fault at `address` for its instruction at `rip`, and the page is mapped now.
 pub fn check(&Registers { rip, rsp, .. }: &Registers, address: u64) {
     let (memory, page) = (memory::current(), address & !(PAGE - 1));
-    let call = memory.borrow_mut().watched_call.take_if(|[_, caller]| *caller == page);
-    if let Some([called, _]) = call {
-        memory.borrow().allow_execution(called, false);
+    let call = memory.borrow_mut().watched_call.take_if(|(_, caller)| *caller == page);
+    if let Some((called, _)) = call {
+        let pages = called.step_by(PAGE as usize).filter(|&page| memory.borrow().code_at(page) == Code::Program);
+        pages.for_each(|page| memory.borrow().allow_execution(page, false));
         Stale::Neighbours.flush(true);
     }
     let area = memory.borrow().area_at(address).map(|(_, area)| area.clone());
@@ -142,65 +143,72 @@ pub fn check(&Registers { rip, rsp, .. }: &Registers, address: u64) {
         }
         None => drop(blame(Evidence::Unseen, &format!("runs {what}"))),
     }
-    if area.is_private_memory() && unrewritten::reaches_cpuid(code, (rip - start) as usize) {
-        replace_cpuid(rip, address);
-    }
-    if area.is_private_memory() && cpu::get().is_portable() {
-        replace_fxsave(page, area.end);
+    // A function may continue in the next page.
+    let has_next = page + PAGE < area.end && memory.borrow().is_present(page + PAGE, false);
+    let pages = page..page + if has_next { 2 * PAGE } else { PAGE };
+    if area.is_private_memory() {
+        patch(rip, start..pages.end);
     }
     memory.borrow().allow_execution(address, true);
     // Reading the page has loaded the TLB again.
     Stale::Rights.flush(true);
     if area.is_private_memory() && memory.borrow().watches < MAX_WATCHES {
-        watch(page, rsp, area.protection.write);
+        watch(pages, rsp, area.protection.write);
     }
 }
 
-/// Has a page checked again after a write, and at its next call if it may have another `cpuid`. Java writes its probe
-/// beside a function that has run, and calls that once more before the probe.
-fn watch(page: u64, rsp: u64, is_writable: bool) {
-    let memory = memory::current();
+/// Whether Java's `fxsave` may need a patch here. It leaves the host's `MXCSR_MASK` on the stack.
+fn may_have_fxsave(code: &[u8]) -> bool {
+    cpu::get().is_portable() && unrewritten::fxsave_candidates(code).next().is_some()
+}
+
+/// Has the first of these pages checked again after a write, and all at their next call if they may need more patches.
+/// Java writes its probes beside a function that has run, and calls that once more before them.
+fn watch(pages: Range<u64>, rsp: u64, is_writable: bool) {
+    let (memory, page) = (memory::current(), pages.start);
+    let continues_call = memory.borrow().watched_call.as_ref().is_some_and(|(called, _)| called.start + PAGE == page);
     let has_stack = is_program(rsp, 8) && rsp.is_multiple_of(8) && memory.borrow().is_present(rsp, false);
-    let is_suspect = has_stack && user::input(page, PAGE as usize).is_ok_and(unrewritten::may_have_cpuid);
-    // If this is no return address, at worst another page gets a needless fault.
+    let code = user::input(page, (pages.end - page) as usize).ok().filter(|_| has_stack && !continues_call);
+    let is_suspect = code.is_some_and(|code| unrewritten::may_have_cpuid(code) || may_have_fxsave(code));
+    // If this is no return address, at worst another page gets a needless fault. Only stubs must never get one.
     let caller = is_suspect.then(|| user::get::<u64>(rsp).ok()).flatten().map(|at| at & !(PAGE - 1));
-    let caller = caller.filter(|&caller| caller != page && is_program(caller, 1));
+    let may_call = |(_, area): (u64, &Area)| area.protection.execute && area.code != Code::Stubs;
+    let caller = caller.filter(|&caller| caller != page && memory.borrow().area_at(caller).is_some_and(may_call));
     if is_writable || caller.is_some() {
         let memory = &mut *memory.borrow_mut();
-        (memory.watches, memory.watched_call) = (memory.watches + 1, caller.map(|caller| [page, caller]));
+        memory.watches += 1;
         memory.watch_writes(page);
-        caller.into_iter().for_each(|caller| memory.allow_execution(caller, false));
+        if let Some(caller) = caller {
+            memory.watched_call = Some((pages, caller));
+            memory.allow_execution(caller, false);
+        }
         Stale::Neighbours.flush(true);
     }
 }
 
-/// Makes the code at `rip` see the guest's processor. It may continue in the page after that of `address`.
-fn replace_cpuid(rip: u64, address: u64) {
-    let (memory, page) = (memory::current(), address & !(PAGE - 1));
-    let area = memory.borrow().area_at(address).map_or(0..0, |(first, area)| first..area.end);
-    let has_next = area.contains(&(page + PAGE)) && memory.borrow().is_present(page + PAGE, false);
-    let (start, end) = (rip.min(page), page + if has_next { 2 * PAGE } else { PAGE });
+/// Makes the code in this range of private memory see the guest's processor. The program is about to execute `rip`.
+fn patch(rip: u64, Range { start, end }: Range<u64>) {
+    let (memory, entry) = (memory::current(), (rip - start) as usize);
+    let is_one_area = memory.borrow().area_at(start).is_some_and(|(_, area)| end <= area.end);
+    let Some(code) = user::input(start, (end - start) as usize).ok().filter(|_| is_one_area) else { return };
+    let mut patches = Vec::new();
     // Half a patch would be worse than none.
-    let is_possible = area.contains(&start) && frames::has_room(16 * PAGE);
-    let Some(code) = user::input(start, (end - start) as usize).ok().filter(|_| is_possible) else { return };
-    for (offset, byte) in unrewritten::cpuid_patches(code, (rip - start) as usize) {
-        memory.borrow().patch(start + offset as u64, byte).expect("the page is mapped, and there is room");
+    if unrewritten::reaches_cpuid(code, entry) && frames::has_room(16 * PAGE) {
+        patches = unrewritten::cpuid_patches(code, entry);
     }
+    if may_have_fxsave(code) {
+        let is_loaded_code =
+            |at| memory.borrow().area_at(at).is_some_and(|(_, area)| area.protection.execute && area.file.is_some());
+        patches.extend(unrewritten::fxsave_patches(code, start, entry, is_loaded_code));
+    }
+    if patches.is_empty() {
+        return;
+    }
+    for (offset, byte) in patches {
+        // Only the single byte of an `fxsave` can lack memory, and then that instruction still works.
+        let _ = memory.borrow().patch(start + offset as u64, byte);
+    }
+    // Probes come in groups, and each is patched only when it is called.
+    memory.borrow_mut().watches = 0;
     Stale::Neighbours.flush(true);
-}
-
-/// Java saves its registers with `sub rsp, SIZE; fxsave64 [rsp]`, which leaves the host's `MXCSR_MASK` on its stacks.
-/// Makes those trap that begin in this page. Their ten fixed bytes are taken for code, without a path to them.
-fn replace_fxsave(page: u64, area_end: u64) {
-    const LENGTH: usize = 12;
-    let memory = memory::current();
-    let has_next = page + PAGE < area_end && memory.borrow().is_present(page + PAGE, false);
-    let Ok(code) = user::input(page, PAGE as usize + if has_next { LENGTH - 1 } else { 0 }) else { return };
-    let is_save = |bytes: &[u8]| matches!(bytes, [0x48, 0x81, 0xec, _, _, 0, 0, 0x48, 0x0f, 0xae, 0x04, 0x24]);
-    let found = Vec::from_iter((page + 7..).zip(code.windows(LENGTH)).filter(|it| is_save(it.1)).map(|it| it.0));
-    for address in found {
-        // Without memory for the patch, the instruction still works.
-        let _ = memory.borrow().patch(address, REPLACED_FXSAVE[0]);
-        Stale::Neighbours.flush(true);
-    }
 }

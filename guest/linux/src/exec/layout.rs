@@ -34,7 +34,7 @@ impl Layout {
         Layout {
             program: PROGRAM_BASE + pages_below(1 << 40),
             heap_gap: pages_below(32 << 20),
-            // Above the direct map.
+            // Above the kernel's addresses.
             mappings: stack - room - pages_below(256 << 30),
             stack,
             frame_gap: below(2 * PAGE),

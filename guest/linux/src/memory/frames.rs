@@ -19,7 +19,10 @@ use crate::memory::{heap, injection, window};
 /// Bytes of a page.
 pub const PAGE: u64 = 4096;
 /// Start of the direct map: all physical memory, in every address space.
-pub const DIRECT_MAP: u64 = 0x7f00_0000_0000;
+///
+/// Two bytes tell it from the addresses of programs, mappings and stacks, so a partly overwritten pointer misses it.
+/// Sanitizers leave this range to the application.
+pub const DIRECT_MAP: u64 = 0x7e80_0000_0000;
 /// Size of the direct map: one entry of the level 4 table.
 pub const DIRECT_MAP_BYTES: u64 = 1 << 39;
 

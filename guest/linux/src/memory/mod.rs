@@ -6,6 +6,7 @@ pub mod fault;
 pub mod frames;
 pub mod heap;
 pub mod injection;
+pub mod kernel_map;
 pub mod page_map;
 pub mod pages;
 mod shown;
@@ -81,8 +82,8 @@ pub struct Memory {
     pub unchecked: Option<Rc<dyn Any>>,
     /// How often a page of its generated code was kept under watch after a check.
     pub watches: u32,
-    /// Such a page, and that of its caller. The first loses its right to execute when the second runs again.
-    pub watched_call: Option<[u64; 2]>,
+    /// Such pages, and that of their caller. They lose their right to execute when the caller runs again.
+    pub watched_call: Option<(Range<u64>, u64)>,
 }
 
 /// The current address space.

@@ -33,13 +33,12 @@ pub const LOWEST: u64 = 64 << 10;
 pub const HIGHEST: u64 = 0x7fff_ffff_f000;
 /// One entry of the level 3 table, which has the devices.
 const DEVICES: Range<u64> = 3 << 30..4 << 30;
+/// Stays empty: the back end `process` has its own pages there.
+const RESERVED: Range<u64> = 0x7f00_0000_0000..0x7f80_0000_0000;
+const _: () = assert!(DIRECT_MAP + DIRECT_MAP_BYTES == RESERVED.start);
 /// The ranges of addresses for programs, from the top down.
-pub const PROGRAM: [Range<u64>; 4] = [
-    DIRECT_MAP + DIRECT_MAP_BYTES..HIGHEST,
-    DEVICES.end..DIRECT_MAP,
-    KERNEL_WINDOW.end..DEVICES.start,
-    LOWEST..KERNEL_WINDOW.start,
-];
+pub const PROGRAM: [Range<u64>; 4] =
+    [RESERVED.end..HIGHEST, DEVICES.end..DIRECT_MAP, KERNEL_WINDOW.end..DEVICES.start, LOWEST..KERNEL_WINDOW.start];
 
 /// Whether this whole range is in the program's part of the address space.
 pub fn is_program(start: u64, bytes: u64) -> bool {
@@ -126,6 +125,8 @@ pub struct PageMap {
 
 /// The top table of the current address space.
 static CURRENT: AtomicU64 = AtomicU64::new(0);
+/// The top table from which address spaces take the image and the devices.
+static TEMPLATE: AtomicU64 = AtomicU64::new(0);
 /// How often an entry of the kernel's part was replaced or removed.
 static KERNEL_CHANGES: AtomicU64 = AtomicU64::new(0);
 
@@ -187,6 +188,15 @@ pub(super) fn init() -> u64 {
     unused
 }
 
+/// Gives these pages of the image and the devices to all new address spaces. The boot's own map keeps its large pages:
+/// some processors fail if the size of a page changes while their TLB has it.
+pub(super) fn share(pages: impl Iterator<Item = (u64, Mapping)>) {
+    const HAS_ROOM: &str = "nothing has taken memory yet";
+    let template = ManuallyDrop::new(PageMap::at(Frame::table().expect(HAS_ROOM)));
+    pages.for_each(|(address, mapping)| write(template.entry(address).expect(HAS_ROOM), mapping.entry()));
+    TEMPLATE.store(template.root(), Relaxed);
+}
+
 impl PageMap {
     fn at(root: Frame) -> Self {
         PageMap { root, resident: Cell::new(0), peak: Cell::new(0), tables: Cell::new(0), loaded_at: Cell::new(None) }
@@ -204,7 +214,7 @@ impl PageMap {
         write(slot(map.root.0, DIRECT_MAP >> TOP_SHIFT), read(slot(kernel, DIRECT_MAP >> TOP_SHIFT)));
         let level3 = map.table_in(slot(map.root.0, 0))?;
         let level2 = map.table_in(slot(level3, KERNEL_WINDOW.start >> 30))?;
-        let kernel_level3 = read(slot(kernel, 0));
+        let kernel_level3 = read(slot(TEMPLATE.load(Relaxed), 0));
         let kernel_level2 = read(slot(kernel_level3, KERNEL_WINDOW.start >> 30));
         for index in KERNEL_WINDOW.start >> 21..KERNEL_WINDOW.end >> 21 {
             write(slot(level2, index), read(slot(kernel_level2, index)));

@@ -12,6 +12,8 @@ use lockstep_abi::streams::{self, ERROR, HEADER_BYTES, Health, INPUT_BYTES, OUTP
 use lockstep_runtime::single::Single;
 use lockstep_runtime::{console, pv};
 
+use crate::memory::frames::Frame;
+
 /// The program's two outputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stream {
@@ -55,10 +57,24 @@ const _: () = assert!(
         && size_of::<Shared>() == streams::SIZE
 );
 
+#[unsafe(link_section = ".bss..unmapped")]
 // SAFETY: integers only.
 static BOTH: [Shared; 2] = unsafe { core::mem::zeroed() };
-static SHARED: &Shared = &BOTH[0];
-static EXEC: &Shared = &BOTH[1];
+const SHARED: DirectMapped = DirectMapped(0);
+const EXEC: DirectMapped = DirectMapped(1);
+
+/// One of [`BOTH`] in the direct map. Within the image, they would be most of what a stray store can hit.
+struct DirectMapped(usize);
+
+impl core::ops::Deref for DirectMapped {
+    type Target = Shared;
+
+    fn deref(&self) -> &Shared {
+        let first = Frame(lockstep_runtime::memory::physical(&raw const BOTH[self.0] as u64));
+        // SAFETY: the direct map has all RAM, and nothing accesses these bytes by another address.
+        unsafe { &*first.data().cast() }
+    }
+}
 
 struct Line {
     has_streams: bool,

@@ -10,8 +10,7 @@
 use std::sync::atomic::{AtomicU8, Ordering::SeqCst};
 
 use kvm_bindings::{kvm_debugregs, kvm_dtable, kvm_regs, kvm_segment, kvm_sregs};
-use lockstep_abi::inquiry::{ANSWER_BYTES, SELECTORS};
-use lockstep_abi::pv;
+use lockstep_abi::inquiry::{ANSWER_BYTES, DEBUGGER_CODE, DEBUGGER_MEMORY, SELECTORS};
 use vm_memory::{Bytes, MmapRegion, VolatileMemory};
 
 use super::{Exit, KvmError, Vcpu};
@@ -24,19 +23,19 @@ pub const DEBUG: u64 = 1;
 /// The general protection fault: a `hlt`.
 pub const PROTECTION: u64 = 13;
 
-/// Where the processor finds this module's memory. The kernel of Linux programs maps it in every address space,
-/// together with the paravirtual page.
-const BASE: u64 = pv::BASE + 0x1_0000;
+/// Where the processor finds this module's memory.
+const BASE: u64 = DEBUGGER_MEMORY.start;
 /// Offsets in this memory: interrupt table, task state, code, end of the stack.
 const TABLE: usize = 0;
 const TASK: usize = 0x1000;
-const CODE: usize = 0x2000;
+const CODE: usize = (DEBUGGER_CODE - BASE) as usize;
 const STACK: usize = 0x4000;
 /// For an inquiry: the `hlt` to which it returns, the end of its stack, and its answer.
 const RETURN: usize = CODE + 0x800;
 const INQUIRY_STACK: usize = 0xc000;
 const ANSWER: usize = INQUIRY_STACK;
 const SIZE: usize = ANSWER + ANSWER_BYTES;
+const _: () = assert!(BASE + SIZE as u64 == DEBUGGER_MEMORY.end, "kernels map no more");
 
 /// Number of exceptions, and the distance between the code for two of them in bytes.
 const EXCEPTIONS: u64 = 32;

@@ -70,7 +70,7 @@ impl Vcpu {
         self.walk(page_map, address).map(|(entry, bytes)| (entry & FRAME) + address % bytes)
     }
 
-    /// The same only for a program's memory. The kernel of Linux programs maps its own in large pages.
+    /// The same without the direct map of the kernel of Linux programs, which has large pages.
     pub(in crate::machine) fn program_physical_in(&self, page_map: u64, address: u64) -> Option<u64> {
         self.walk(page_map, address)
             .filter(|(_, bytes)| *bytes == PAGE)

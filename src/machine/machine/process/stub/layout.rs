@@ -11,7 +11,7 @@ use crate::machine::safepoint::PAGE;
 
 /// The addresses that a process can map. Linux usually keeps the first 64 KiB empty.
 pub const MAPPABLE: Range<u64> = 64 << 10..0x7fff_ffff_f000;
-/// The stub's own addresses. Our Linux kernel has its direct map around them, and no RAM there.
+/// The stub's own addresses. No release of our Linux kernel maps anything there.
 pub const OWN: Range<u64> = 0x7f00_e000_0000..0x7f00_e000_0000 + PAGE + SLOT_BYTES;
 pub const SLOT: u64 = OWN.start + PAGE;
 pub const SLOT_BYTES: u64 = 64 << 10;

@@ -277,6 +277,7 @@ impl Machine {
             let part = &mut bytes[read..][..(piece.end - piece.start) as usize];
             let is_read = match self.ask_words(inquiry::PAGE, task.process, piece.start, 0)?.first() {
                 Some(&frame) => self.read_frame(frame, piece.start % PAGE, part),
+                None if self.kernel_image().contains(&piece.start) => false,
                 // The kernel may be changing the areas, or have no such area.
                 None => {
                     let mapped = self.vcpu.program_physical_in(task.page_map, piece.start);

@@ -1,0 +1,24 @@
+//! Tests that a program's stray pointers miss the kernel, and that the kernel's patches miss a program's data.
+
+use support::linux::compiled_image;
+use support::recording::process::{lockstep, path, text};
+
+fn passes_and_replays(code: &str) {
+    let directory = tempfile::tempdir().unwrap();
+    let image = compiled_image(directory.path(), &[include_str!("programs/ageing/prelude.h"), code].concat());
+    let log = directory.path().join("log");
+    let recorded = lockstep(&["record", "-m", "272", "--log", path(&log), "--root", &image, "--", "/program"]);
+    assert!(recorded.status.success(), "{}", text(&recorded));
+    let replayed = text(&lockstep(&["replay", path(&log)]));
+    assert!(replayed.contains("stdout: equivalent"), "{replayed}");
+}
+
+#[test]
+fn stray_pointers_get_sigsegv() {
+    passes_and_replays(include_str!("programs/accidents/stray_pointers.c"));
+}
+
+#[test]
+fn constants_among_generated_code_keep_their_values() {
+    passes_and_replays(include_str!("programs/accidents/constants.c"));
+}

@@ -1,0 +1,45 @@
+// Generates code with constants that look like instructions which the kernel patches.
+
+// sub rsp, 520; fxsave64 [rsp]
+#define SAVE "\x48\x81\xec\x08\2\0\0\x48\x0f\xae\x04\x24"
+// fxrstor64 [rsp]; add rsp, 520; ret
+#define RESTORE "\x48\x0f\xae\x0c\x24\x48\x81\xc4\x08\2\0\0\xc3"
+// push rbx; xor eax, eax; cpuid; pop rbx; ret
+#define PROBE "\x53\x31\xc0\x0f\xa2\x5b\xc3"
+// mov r10, callee; call r10
+#define CALL "\x49\xba" "_callee_" "\x41\xff\xd2"
+
+static void callee(void) {}
+static char *last_rest;
+
+// Runs the code, and returns whether that has changed the rest, which follows it directly.
+#define CHANGES(code, rest) changes(code rest, sizeof code - 1, sizeof rest - 1)
+static int changes(const char *bytes, int code, int rest) {
+    char *page = memcpy(map(0, PAGE, MAP_PRIVATE, -1), bytes, code + rest), before[rest];
+    char *operand = memmem(page, PAGE, "_callee_", 8);
+    if (operand) memcpy(operand, &(void *){callee}, 8);
+    memcpy(before, last_rest = page + code, rest);
+    assert(!mprotect(page, PAGE, PROT_READ | PROT_EXEC));
+    ((void (*)(void))page)();
+    return memcmp(last_rest, before, rest) != 0;
+}
+
+int main(void) {
+    assert(!CHANGES("\xc3", SAVE));
+    assert(!CHANGES(PROBE, PROBE));
+    // The next function calls a library. The constant calls some other address.
+    assert(!CHANGES("\xc3", SAVE "\x55" CALL "\x5d\xc3"));
+    assert(!CHANGES("\xc3", SAVE "\xe8\0\0\0\0" RESTORE));
+    // After a call that would not return: test rsp, rsp; jz 1f; ret; 1: call rax
+    assert(!CHANGES("\x48\x85\xe4\x74\1\xc3\xff\xd0", "\x0f\xa2" SAVE));
+    // A call that only pushes their address: pop rax; ret
+    assert(!CHANGES("\xe8\2\0\0\0", "\x0f\xa2\x58\xc3"));
+
+    // Code is patched: if it is reached, if it calls a library as Java's stubs do, or else when it is called.
+    assert(CHANGES("", SAVE RESTORE));
+    assert(CHANGES(CALL, PROBE));
+    assert(CHANGES("\xc3", SAVE CALL RESTORE));
+    assert(!CHANGES("\xc3", SAVE RESTORE));
+    ((void (*)(void))last_rest)();
+    assert(memcmp(last_rest, SAVE, sizeof SAVE - 1));
+}
