@@ -23,15 +23,14 @@ impl Ports {
     }
 }
 
-/// The ephemeral ports from a random one on, first those of one parity. `connect` prefers even ports and `bind` odd
-/// ones, so that they seldom meet.
+/// The ephemeral ports from a random one on, after a few of one parity. `connect` prefers even ports and `bind` odd
+/// ones, so that they seldom meet. To exhaust a parity first would make each later search pass all its ports.
 pub(crate) fn candidates(random: u64, odd: bool) -> impl Iterator<Item = u16> {
-    let pairs = (EPHEMERAL_PORTS.len() / 2) as u64;
-    let of_parity = move |odd: bool| {
-        (0..pairs)
-            .map(move |step| EPHEMERAL_PORTS.start() + 2 * ((random % pairs + step) % pairs) as u16 + u16::from(odd))
-    };
-    of_parity(odd).chain(of_parity(!odd))
+    const PREFERRED: u64 = 8;
+    let count = EPHEMERAL_PORTS.len() as u64;
+    let first = 2 * (random % (count / 2)) + u64::from(odd);
+    let steps = (0..PREFERRED).map(|step| 2 * step).chain(0..count);
+    steps.map(move |step| EPHEMERAL_PORTS.start() + ((first + step) % count) as u16)
 }
 
 /// Whether `new` may not have the address `ip` at the port of `old`.

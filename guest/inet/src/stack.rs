@@ -32,6 +32,9 @@ pub struct Stack {
     pub(crate) sockets: Sockets,
     pub(crate) ports: Ports,
     pub(crate) connections: BTreeMap<Tuple, Id>,
+    /// The last connections that have entered TIME-WAIT, with their first sequence numbers. Empty without a limit.
+    pub(crate) time_wait: VecDeque<(Tuple, u32)>,
+    pub(crate) max_time_wait: Option<usize>,
     pub(crate) members: Option<Members>,
     pub(crate) memory: Memory,
     /// When to look at a socket. A timer that is stopped or put off keeps its entry, because most are set again soon.
@@ -53,6 +56,8 @@ impl Stack {
             sockets: Sockets::default(),
             ports: Ports::default(),
             connections: BTreeMap::new(),
+            time_wait: VecDeque::new(),
+            max_time_wait: None,
             members: None,
             memory: Memory { used: 0, limit: memory, scarce: false },
             timers: BTreeSet::new(),
@@ -117,6 +122,12 @@ impl Stack {
     /// Tells whether the machine has little memory left. The stack then acts as if it had reached its limit.
     pub fn set_memory_scarce(&mut self, scarce: bool) {
         self.memory.scarce = scarce;
+    }
+
+    /// Keeps only the newest `count` connections in TIME-WAIT.
+    #[doc(hidden)]
+    pub fn limit_time_wait(&mut self, count: usize) {
+        self.max_time_wait = Some(count);
     }
 
     /// Sets the time. It never goes back.

@@ -204,12 +204,31 @@ impl Stack {
     /// Gives a connection its segment.
     pub(super) fn feed(&mut self, id: Id, incoming: &Incoming) {
         let (connection, context) = self.parts(id);
+        let (before, first) = (connection.state, connection.first);
         let verdict = connection.receive(&incoming.segment, incoming.data, context);
+        let enters_time_wait = connection.state == State::TimeWait && before != State::TimeWait;
         if verdict == Verdict::Refuse && !incoming.segment.reset {
             self.refuse(incoming);
         }
         self.follow(id, verdict);
         self.settle(id);
+        if let Some(limit) = self.max_time_wait.filter(|_| enters_time_wait) {
+            self.time_wait.push_back((Tuple::new(incoming.local, incoming.remote), first));
+            if self.time_wait.len() > limit {
+                self.end_oldest_time_wait();
+            }
+        }
+    }
+
+    fn end_oldest_time_wait(&mut self) {
+        let Some((tuple, first)) = self.time_wait.pop_front() else { return };
+        let Some(&id) = self.connections.get(&tuple) else { return };
+        let (connection, _) = self.parts(id);
+        // A newer connection may have the same ends. One that has yet to acknowledge the FIN is left to its timer.
+        if connection.first == first && connection.state == State::TimeWait && connection.owed.acks == 0 {
+            connection.end();
+            self.settle(id);
+        }
     }
 
     fn refuse(&mut self, incoming: &Incoming) {

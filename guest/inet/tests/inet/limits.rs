@@ -102,3 +102,29 @@ fn a_forged_reset_must_have_the_exact_number() {
         assert_eq!(network.stacks[SERVER].take_error(ends[SERVER]), error);
     }
 }
+
+#[test]
+fn only_the_newest_connections_stay_in_a_limited_time_wait() {
+    let mut network = Network::new(1, wire());
+    let listener = network.listen();
+    network.stacks[CLIENT].limit_time_wait(10);
+    for ended in 1..=30 {
+        let ends = network.connect(listener, false);
+        for side in [CLIENT, SERVER] {
+            network.stacks[side].close(ends[side]);
+            network.run_for(5 * MILLISECOND);
+        }
+        assert_eq!([CLIENT, SERVER].map(|side| network.sockets(side)), [ended.min(10), 1]);
+    }
+}
+
+/// Otherwise each connection beyond 14,116 would try all even ports.
+#[test]
+fn the_search_for_a_port_does_not_exhaust_one_parity_first() {
+    let mut network = Network::with_memory(1, wire(), 64 << 20);
+    let takes_an_odd_port = |_| {
+        let id = network.dial(network.server(false));
+        network.stacks[CLIENT].summary(id).unwrap().local.port % 2 == 1
+    };
+    assert!((0..10_000).position(takes_an_odd_port).is_some_and(|first| first > 500));
+}

@@ -18,6 +18,8 @@ use crate::net::port::lock;
 
 /// The most bytes that all connections hold. Beyond it each gets a small buffer, and new ones are refused.
 const MEMORY: usize = 256 << 20;
+/// The most connections in TIME-WAIT. Only the newest are needed: a failover may lose their last acknowledgements.
+const MAX_TIME_WAIT: usize = 1024;
 /// The most timers that run, and the most connections that send, before other tasks have a turn.
 const TURN: usize = 256;
 /// Silence after which a connection is probed. The answers show a new backup which [flows](super::flows) exist.
@@ -102,6 +104,7 @@ impl Peer {
         let mut stack =
             Stack::new(Some(Card { hardware: SWITCH_MAC, mtu, checksums: true, segments: false }), MEMORY, &key);
         stack.configure(own, 32, Some(guest));
+        stack.limit_time_wait(MAX_TIME_WAIT);
         let inner = Inner { stack, scratch: vec![0; 64 << 10].into(), has_ended: false, wakers: BTreeMap::new(), mtu };
         Ok(Arc::new(Peer { inner: Mutex::new(inner), has_output: Notify::new(), guest }))
     }
