@@ -109,6 +109,7 @@ pub async fn run<L: Log + Send + 'static>(
     }
     let (mut stopping, mut has_lost_disk, mut was_asked_to_end) = (false, false, false);
     let mut refresh = tokio::time::interval(Duration::from_millis(100));
+    refresh.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let ended = loop {
         tokio::select! {
             ended = done.recv() => break ended,

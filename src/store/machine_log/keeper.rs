@@ -161,7 +161,8 @@ impl Look {
     ) -> anyhow::Result<()> {
         let snapshots = access.snapshots().await.context("no new snapshot")?;
         let newest = *snapshots.last().context("no new snapshot: there is no first one")?;
-        let age = Duration::from_nanos(wall_clock_ns().saturating_sub(newest.wall_ns));
+        // After the clock was set back, the next snapshot must not wait until it has caught up.
+        let age = Duration::from_nanos(wall_clock_ns().abs_diff(newest.wall_ns));
         // The log of a machine that stands still does not grow.
         let next = self.entries.max(newest.entry);
         let is_full = Arc::new(AtomicBool::new(false));
@@ -288,8 +289,10 @@ pub(super) async fn store_in(
 /// The entries of the snapshots that are not needed to go back by `history` from `now_ns`. `snapshots` are in order.
 fn too_old(snapshots: &[SnapshotRecord], now_ns: u64, history: Duration) -> Vec<u64> {
     let since_ns = now_ns.saturating_sub(history.as_nanos() as u64);
-    let old = snapshots.iter().zip(snapshots.iter().skip(1)).take_while(|(_, next)| next.wall_ns <= since_ns);
-    old.map(|(snapshot, _)| snapshot.entry).take(snapshots.len().saturating_sub(LEAST)).collect()
+    // A date in the future is that of a clock that was wrong, and must not keep all later snapshots.
+    let dated = snapshots.iter().enumerate().skip(1).filter(|(_, snapshot)| snapshot.wall_ns <= now_ns);
+    let needed = dated.take_while(|(_, snapshot)| snapshot.wall_ns <= since_ns).last().map_or(0, |(index, _)| index);
+    snapshots[..needed].iter().map(|snapshot| snapshot.entry).take(snapshots.len().saturating_sub(LEAST)).collect()
 }
 
 #[cfg(test)]
@@ -312,5 +315,8 @@ mod tests {
         assert!(old(50, 100).is_empty());
         assert_eq!(old(1000, 0), [0, 1, 2, 3], "two remain");
         assert!(too_old(&all[..1], 1000, Duration::ZERO).is_empty());
+        let mut misdated = all.clone();
+        misdated[1].wall_ns = 9000;
+        assert_eq!(too_old(&misdated, 50, Duration::from_nanos(15)), [0, 1, 2]);
     }
 }
