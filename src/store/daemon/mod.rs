@@ -400,6 +400,7 @@ impl Shared {
             self.tell(volume.number, Event::Chain(volume.chain.clone()));
         }
         self.end_volumes(|number| wanted.contains_key(&number)).await;
+        promises::lock(&self.promises).retain(|number| wanted.contains_key(&number));
         let (store, deleted) = (self.store.clone(), newest.catalogue.deleted.clone());
         let in_use = wanted.values().filter(|volume| volume.owner.as_ref().is_some_and(|owner| owner.is_live)).count();
         let delete = move || {

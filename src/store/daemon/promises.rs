@@ -28,6 +28,11 @@ impl Promises {
         self.rooms.insert(node, room);
     }
 
+    /// Forgets the volumes that this node no longer has.
+    pub fn retain(&mut self, has: impl Fn(u64) -> bool) {
+        self.relied_on.retain(|volume, _| has(*volume));
+    }
+
     /// This request relies on a promise.
     pub fn on_promised(&mut self, volume: u64, request: &Request) {
         let earlier = self.relied_on.get(&volume).filter(|(client, _)| *client == request.client);
