@@ -9,6 +9,14 @@ use tempfile::NamedTempFile;
 /// Creates an empty temporary file, and locks it. Files with this prefix that nobody has locked are left over from
 /// processes that were killed, and are deleted.
 pub fn create(directory: &Path, prefix: &str) -> io::Result<NamedTempFile> {
+    delete_leftovers(directory, prefix);
+    let new = NamedTempFile::with_prefix_in(prefix, directory)?;
+    new.as_file().lock().map(|()| new)
+}
+
+/// Only deletes those files.
+#[doc(hidden)]
+pub fn delete_leftovers(directory: &Path, prefix: &str) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         // An empty one may be about to be locked.
         let has_begun = || entry.metadata().is_ok_and(|file| file.is_file() && file.len() > 0);
@@ -17,8 +25,6 @@ pub fn create(directory: &Path, prefix: &str) -> io::Result<NamedTempFile> {
             let _ = fs::remove_file(entry.path());
         }
     }
-    let new = NamedTempFile::with_prefix_in(prefix, directory)?;
-    new.as_file().lock().map(|()| new)
 }
 
 #[cfg(test)]

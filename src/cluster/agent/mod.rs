@@ -21,6 +21,7 @@
 //! | [`plug`] | TAP devices, the uplink |
 //! | `input` | the standard input of a replica, which has its secrets |
 //! | [`process_table`] | the processes that the agent has started |
+//! | `housekeeping` | rotates their messages, and deletes the files of removed VMs |
 //! | `images` | the root images of this host |
 //! | `lan` | says through which interfaces VMs can get their addresses |
 //! | `routes` | moves routed addresses to this host |
@@ -34,6 +35,7 @@
 )]
 
 mod disk;
+mod housekeeping;
 mod images;
 pub mod ingress;
 mod input;

@@ -171,7 +171,7 @@ async fn silent_end(child: Option<Child>, log: &Path) -> String {
     }
 }
 
-fn unless_missing(error: io::Error) -> io::Result<()> {
+pub(super) fn unless_missing(error: io::Error) -> io::Result<()> {
     if error.kind() == NotFound { Ok(()) } else { Err(error) }
 }
 
@@ -266,6 +266,14 @@ impl ProcessTable {
             std::fs::remove_dir_all(self.own_directory(vm)).or_else(unless_missing)?;
         }
         write_atomically(&path, id.as_bytes())
+    }
+
+    /// Forgets a VM whose files were deleted, unless a new one has its name.
+    pub(super) fn forget(&mut self, vm: &str) {
+        if self.entries.get(vm).is_none_or(|entry| entry.end.is_some()) {
+            self.entries.remove(vm);
+            self.ids.remove(vm);
+        }
     }
 
     /// Checks which processes run. Returns the VMs whose processes have ended since the last call.

@@ -26,6 +26,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::disk::Disk;
+use super::housekeeping::Housekeeping;
 use super::images::{Images, Root};
 use super::lan::Interfaces;
 use super::presence::Presence;
@@ -217,6 +218,7 @@ pub(super) struct Agent {
     /// Recent requests to replicas, and when each may be repeated.
     asked: BTreeMap<(String, String), Instant>,
     answered: (mpsc::UnboundedSender<Answered>, mpsc::UnboundedReceiver<Answered>),
+    housekeeping: Housekeeping,
     /// The last message about each VM, to print each message once.
     printed: BTreeMap<String, String>,
     /// Whether the ensemble cannot be reached, and a message about it was printed.
@@ -264,6 +266,7 @@ impl Agent {
             written: BTreeMap::new(),
             asked: BTreeMap::new(),
             answered: mpsc::unbounded_channel(),
+            housekeeping: Housekeeping::default(),
             printed: BTreeMap::new(),
             alone: false,
             last_view: Arc::default(),
@@ -383,6 +386,10 @@ impl Agent {
             }
         }
         let latest = self.views.borrow_and_update().clone();
+        let existing = |seen: &Seen| seen.view.vms.keys().cloned().chain(self.processes.running()).collect();
+        for vm in self.housekeeping.run(&self.settings.data, latest.as_ref().ok().map(existing)) {
+            self.processes.forget(&vm);
+        }
         let Seen { view, read_at_ns } = match latest {
             Ok(seen) => seen,
             Err(error) => {
