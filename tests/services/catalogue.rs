@@ -14,7 +14,7 @@ pub struct Service {
     #[serde(skip)]
     pub name: String,
     pub what: String,
-    packages: String,
+    pub packages: String,
     pub install: Option<String>,
     pub server: String,
     pub port: Option<u16>,
@@ -22,6 +22,8 @@ pub struct Service {
     pub client: String,
     pub before: Vec<String>,
     pub after: Vec<String>,
+    #[serde(default)]
+    pub work: Vec<String>,
     pub data: Option<String>,
     pub stop: Option<String>,
     #[serde(default)]

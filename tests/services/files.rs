@@ -57,20 +57,28 @@ fn installer(registry: Registry, root: &Path) -> (PathBuf, Command) {
 impl Files {
     /// The files of a group, and their image. Makes what is missing.
     pub fn of(group: &str) -> anyhow::Result<Files> {
-        let files = Files::install(group)?;
-        if !files.image.exists() {
-            output(process::lockstep(["image", "make", "--rewrite"]).args([&files.image, &files.directory]))?;
-        }
-        Ok(files)
+        Files::install(group)?.with_image(&["--rewrite"])
     }
 
-    /// The same without making the image.
+    /// Makes the image if it is missing, with these options of `image make`.
+    pub fn with_image(self, options: &[&str]) -> anyhow::Result<Files> {
+        if !self.image.exists() {
+            output(process::lockstep(["image", "make"]).args(options).args([&self.image, &self.directory]))?;
+        }
+        Ok(self)
+    }
+
+    /// The files of a group, without making the image.
     pub fn install(group: &str) -> anyhow::Result<Files> {
+        Files::install_as(group, &Vec::from_iter(services().into_iter().filter(|service| service.group == group)))
+    }
+
+    /// The same for any services, as if they were a group with this name.
+    pub fn install_as(group: &str, services: &[Service]) -> anyhow::Result<Files> {
         let images = lockstep::image::cache::directory().context("neither XDG_CACHE_HOME nor HOME is set")?;
         let cache = images.with_file_name("services").join(group);
         fs::create_dir_all(&cache)?;
         let files = Files { directory: cache.join("root"), image: cache.join("root.img") };
-        let services = Vec::from_iter(services().into_iter().filter(|service| service.group == group));
         for registry in [Registry::Debian, Registry::Conda, Registry::Pypi, Registry::Npm, Registry::Musl] {
             let all = services.iter().flat_map(Service::packages);
             let all = all.chain(ALWAYS.map(|name| (Registry::Debian, name)));

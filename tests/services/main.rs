@@ -3,6 +3,7 @@
 //! CI runs those that this host has; the campaign installs all.
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
+mod ageing;
 mod catalogue;
 mod data;
 mod files;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, bail, ensure};
 use lockstep::testbed::pair::{Host, Vm, words};
 use lockstep::testbed::process::{Process, run};
-use lockstep::testbed::site::{GUEST, MAC, Site};
+use lockstep::testbed::site::{GUEST, MAC, Namespace, Site};
 use support::console::{Console, status};
 
 use crate::catalogue::{Service, Start};
@@ -49,13 +49,13 @@ impl Verdicts {
 }
 
 /// The guest's first process.
-fn server_script(service: &Service, start: Start) -> String {
+pub fn server_script(service: &Service, start: Start) -> String {
     let (environment, stop) = (service.environment(start), service.stop.as_deref().unwrap_or("true"));
     format!("{environment}\nset -e\n{}\nstop_service() {{ {stop}; }}\n{}", service.server, include_str!("init.sh"))
 }
 
 /// Waits until `look` returns true. It is slower than `eventually`, because each look may cost the guest work.
-fn wait(what: &str, mut look: impl FnMut() -> anyhow::Result<bool>) -> anyhow::Result<()> {
+pub fn wait(what: &str, mut look: impl FnMut() -> anyhow::Result<bool>) -> anyhow::Result<()> {
     let begun = Instant::now();
     while !look()? {
         ensure!(begun.elapsed() < patience(), "waited in vain until {what}");
@@ -65,17 +65,22 @@ fn wait(what: &str, mut look: impl FnMut() -> anyhow::Result<bool>) -> anyhow::R
 }
 
 /// A client's session.
-struct Session<'a> {
+pub struct Session<'a> {
     service: &'a Service,
     start: Start,
-    site: &'a Site,
+    network: Namespace,
     client: Option<Sandbox>,
 }
 
-impl Session<'_> {
+impl<'a> Session<'a> {
+    /// For a client in this network.
+    pub fn new(service: &'a Service, start: Start, network: Namespace) -> Self {
+        Session { service, start, network, client: None }
+    }
+
     /// Starts the client as soon as the service listens, and follows the first part.
-    fn begin(&mut self, files: &Files, check: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
-        let (service, namespace) = (self.service, self.site.client());
+    pub fn begin(&mut self, files: &Files, check: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
+        let (service, namespace) = (self.service, &self.network);
         if let Some(port) = service.port {
             let address = SocketAddr::new(GUEST.parse()?, port);
             wait("the service listens", || {
@@ -89,7 +94,7 @@ impl Session<'_> {
             service.ready.as_deref().unwrap_or("true"),
             service.client.replace('\'', r"'\''"),
         );
-        let client = self.client.insert(Sandbox::start(&files.directory, None, &namespace, &script)?);
+        let client = self.client.insert(Sandbox::start(&files.directory, None, namespace, &script)?);
         let lines = match self.start {
             Start::First => &service.before,
             Start::Second => &service.again,
@@ -98,35 +103,41 @@ impl Session<'_> {
     }
 
     /// From now on, only the connections that are open can reach the service: the client's host refuses its own SYNs.
-    fn forbid_connections(&self) -> anyhow::Result<()> {
+    pub fn forbid_connections(&self) -> anyhow::Result<()> {
         let Some(port) = self.service.port else { return Ok(()) };
-        let namespace = self.site.client();
+        let namespace = &self.network;
         let rule = format!("-p tcp --syn --dport {port} -j REJECT --reject-with tcp-reset");
         run(&format!("ip netns exec {namespace} iptables -w -A OUTPUT {rule}"))?;
         // Otherwise the client might use another port.
-        let open = support::net::start(&namespace, &["ss", "-Htn", "state", "established", &format!("dport = {port}")]);
+        let open = support::net::start(namespace, &["ss", "-Htn", "state", "established", &format!("dport = {port}")]);
         ensure!(!open.succeeds()?.trim().is_empty(), "the client has no connection to port {port}");
         Ok(())
     }
 
-    fn finish(&mut self, check: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    pub fn finish(&mut self, check: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
         self.client.as_mut().expect("a session that has begun").follow(&self.service.after, check).context("the client")
     }
 
+    /// Has the service do its `work` once.
+    pub fn work(&mut self, check: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
+        ensure!(!self.service.work.is_empty(), "the catalogue has no `work` for it");
+        self.client.as_mut().expect("a session that has begun").follow(&self.service.work, check).context("the client")
+    }
+
     /// Ends the client, and returns what it has printed.
-    fn end(self) -> String {
+    pub fn end(self) -> String {
         self.client.map_or(String::new(), |mut client| section("client", &client.said()))
     }
 }
 
 /// The last lines that someone has printed.
-fn section(who: &str, text: &str) -> String {
+pub fn section(who: &str, text: &str) -> String {
     let lines: Vec<&str> = text.lines().collect();
     format!("---- the {who}:\n{}\n", lines[lines.len().saturating_sub(40)..].join("\n"))
 }
 
 /// The VM of a service. `disk` has its data.
-fn vm(service: &Service, start: Start, files: &Files, site: &Site, disk: Option<&str>) -> anyhow::Result<Vm> {
+pub fn vm(service: &Service, start: Start, files: &Files, site: &Site, disk: Option<&str>) -> anyhow::Result<Vm> {
     // The guest has no gateway. A killed primary is noticed at once, so the timeout only has to outlast a busy machine,
     // and frequent heartbeats would only cost time.
     let memory = service.memory.unwrap_or(1024);
@@ -143,14 +154,14 @@ fn vm(service: &Service, start: Start, files: &Files, site: &Site, disk: Option<
     Ok(vm)
 }
 
-fn ensure_running(console: &Console) -> anyhow::Result<()> {
+pub fn ensure_running(console: &Console) -> anyhow::Result<()> {
     match &console.seen().ended {
         Some((reason, _)) => bail!("the guest has ended: {reason}"),
         None => Ok(()),
     }
 }
 
-fn wait_for_start(primary: &Process, console: &Console) -> anyhow::Result<()> {
+pub fn wait_for_start(primary: &Process, console: &Console) -> anyhow::Result<()> {
     wait("the service is started", || {
         ensure_running(console)?;
         primary.failure().map_or(Ok(console.seen().text().contains(STARTED)), |why| Err(anyhow!(why)))
@@ -163,7 +174,7 @@ fn restart(service: &Service, files: &Files, disk: &str, arbiter: String, said: 
     let vm = Vm { arbiter, ..vm(service, Start::Second, files, &site, Some(disk))? };
     let primary = vm.primary(&vm.hosts[0], &["--start-alone", "--replace"])?;
     let console = Console::attach(&[primary.control()?], Some(&site.host(0)));
-    let mut session = Session { service, start: Start::Second, site: &site, client: None };
+    let mut session = Session::new(service, Start::Second, site.client());
     let found = wait_for_start(&primary, &console).and_then(|()| session.begin(files, || ensure_running(&console)));
     *said += &session.end();
     *said += &section("second guest", &console.seen().text());
@@ -186,7 +197,7 @@ pub fn protected(service: &Service, files: &Files, log: &Path) -> anyhow::Result
     let state = |side: usize| status(&controls[side], Some(&site.host(side))).map(|status| status.state.as_str());
     let runs = || ensure_running(&console);
 
-    let mut session = Session { service, start: Start::First, site: &site, client: None };
+    let mut session = Session::new(service, Start::First, site.client());
     let job = wait_for_start(&pair.primary, &console).and_then(|()| {
         // The replay must compare a digest, and a quick session would end before the first one is due.
         std::thread::sleep(DIGEST_INTERVAL);
@@ -260,7 +271,7 @@ fn run_natively(
     // A line of input takes the place of `lockstep stop`.
     let script = format!("exec 9<&0 </dev/null; (read -r _ <&9; kill $$) &\n{}", server_script(service, start));
     let mut server = Sandbox::start(&files.directory, volume, &site.host(0), &script)?;
-    let mut session = Session { service, start, site: &site, client: None };
+    let mut session = Session::new(service, start, site.client());
     let job = server.follow(&[STARTED.into()], || Ok(())).context("the server");
     let job = job.and_then(|()| session.begin(files, || Ok(())));
     let mut job = job.and_then(|()| match start {

@@ -18,7 +18,8 @@
 #![allow(clippy::disallowed_methods, reason = "this is the outside world, and measures time")]
 
 pub mod agents;
-pub(crate) mod cluster;
+#[doc(hidden)]
+pub mod cluster;
 pub mod ensemble;
 pub(crate) mod interruption;
 pub mod keys;

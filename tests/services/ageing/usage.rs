@@ -1,0 +1,79 @@
+//! Counts what guests, the hosts' processes and their directories hold.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use lockstep::testbed::site::Namespace;
+use nix::unistd::Pid;
+
+use super::growth::Figure;
+
+/// On KVM, a guest's RAM is anonymous memory too. No other mapping is so large.
+const GUEST_RAM_KIB: u64 = 256 << 10;
+
+/// The numbers after `key` at the start of lines.
+fn numbers<'a>(text: &'a str, key: &'a str) -> impl Iterator<Item = u64> + 'a {
+    text.lines().filter_map(move |line| line.strip_prefix(key)?.split_whitespace().next()?.parse().ok())
+}
+
+/// The figures in a guest's `/proc/meminfo`. The first one is the kernel's own memory.
+pub fn of_guest(name: &str, meminfo: &str, tolerance_kib: u64) -> Vec<Figure> {
+    let kib = |key| numbers(meminfo, key).next().unwrap_or_else(|| panic!("no {key} in {meminfo}"));
+    let (owner, programs) = (format!("guest {name}"), kib("AnonPages:"));
+    let kernel = kib("SUnreclaim:") + kib("PageTables:") + kib("KernelStack:");
+    vec![
+        // V8 scatters its heap in pieces of 256 KiB, each of which needs two page tables.
+        Figure { allowance: programs / 32, ..Figure::new(&owner, "KiB of the kernel", kernel, Some(tolerance_kib)) },
+        Figure::new(&owner, "KiB of page tables", kib("PageTables:"), None),
+        Figure::new(&owner, "KiB of programs", programs, None),
+        Figure::new(&owner, "KiB of files in memory", kib("Shmem:"), None),
+    ]
+}
+
+/// The heap and stacks of a process. `None`: it has ended.
+pub fn memory_kib(pid: Pid) -> Option<u64> {
+    let maps = fs::read_to_string(format!("/proc/{pid}/smaps")).ok().filter(|maps| !maps.is_empty())?;
+    let mappings = numbers(&maps, "Size:").zip(numbers(&maps, "Anonymous:"));
+    Some(mappings.filter(|(size, _)| *size < GUEST_RAM_KIB).map(|(_, anonymous)| anonymous).sum())
+}
+
+/// The figures of each process of lockstep on a host. Stubs have other names, and only their guests' memory.
+pub fn of_processes(host: &str, network: &Namespace, tolerance_kib: u64) -> Vec<Figure> {
+    let of_process = |pid: Pid| {
+        let read = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).ok();
+        let count = |directory| Some(fs::read_dir(format!("/proc/{pid}/{directory}")).ok()?.count() as u64);
+        read("comm").filter(|name| name == "lockstep\n")?;
+        let owner = format!("{host} {} [{pid}]", job(pid)?);
+        Some([
+            Figure::new(&owner, "KiB", memory_kib(pid)?, Some(tolerance_kib)),
+            Figure::new(&owner, "descriptors", count("fd")?, Some(4)),
+            Figure::new(&owner, "threads", count("task")?, Some(3)),
+        ])
+    };
+    let figures = Vec::from_iter(network.processes().into_iter().filter_map(of_process).flatten());
+    assert!(!figures.is_empty(), "{host} runs no process of lockstep");
+    figures
+}
+
+/// The subcommand of a process, or `replica of VM`.
+pub fn job(pid: Pid) -> Option<String> {
+    let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
+    let mut words = line.split(['\0', '=']);
+    Some(match words.nth(1)? {
+        "primary" | "backup" => format!("replica of {}", words.skip_while(|word| *word != "--name").nth(1)?),
+        command => command.into(),
+    })
+}
+
+/// The number of files below a path, and their KiB. They may vanish meanwhile.
+pub fn files_below(path: &Path) -> [u64; 2] {
+    match path.symlink_metadata() {
+        Ok(found) if found.is_dir() => {
+            let entries = fs::read_dir(path).into_iter().flatten().flatten();
+            entries.map(|entry| files_below(&entry.path())).fold([0, 0], |sum, one| [sum[0] + one[0], sum[1] + one[1]])
+        }
+        Ok(found) => [1, found.blocks() / 2],
+        Err(_) => [0, 0],
+    }
+}
