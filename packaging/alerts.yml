@@ -89,3 +89,20 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The volume {{ $labels.volume }} is nearly full, or will be within 6 hours. See `lockstep volume resize`."
+
+      # Programs grow while they warm up, so only the trend of the files counts.
+      - alert: LockstepMemoryWillFill
+        expr: >-
+          min without (instance) (
+            lockstep_vm_memory_available_bytes < deriv(lockstep_vm_memory_files_bytes[1h]) * 6 * 3600
+            and lockstep_vm_memory_available_bytes / lockstep_vm_memory_total_bytes < 0.4
+            or lockstep_vm_memory_available_bytes < lockstep_vm_memory_total_bytes / 10 + 16 * 2 ^ 20
+          )
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            The memory of {{ $labels.vm }} is nearly full, or will be within 6 hours. Raise --memory
+            {{- with printf "sort_desc(max by (path) (lockstep_vm_memory_largest_file_bytes{vm=%q}))" $labels.vm | query -}}
+            , or delete these files or put them on a volume:
+            {{- range . }} {{ .Labels.path }} ({{ humanize1024 .Value }}B){{ end }}{{ end }}.

@@ -147,3 +147,26 @@ tests:
           - exp_labels: { severity: info, vm: db }
             exp_annotations:
               summary: "db runs in safe mode, which is slower. `lockstep vms` names the cause and the remedy."
+
+  - interval: 1m
+    input_series:
+      - { series: 'lockstep_vm_memory_total_bytes{instance="a",vm="logs"}', values: 1000000000x60 }
+      - { series: 'lockstep_vm_memory_available_bytes{instance="a",vm="logs"}', values: 450000000-2000000x60 }
+      - { series: 'lockstep_vm_memory_files_bytes{instance="a",vm="logs"}', values: 200000000+2000000x60 }
+      - { series: 'lockstep_vm_memory_largest_file_bytes{instance="a",vm="logs",path="/app.log"}', values: 209715200x60 }
+      - { series: 'lockstep_vm_memory_total_bytes{instance="a",vm="heap"}', values: 1000000000x60 }
+      - { series: 'lockstep_vm_memory_available_bytes{instance="a",vm="heap"}', values: 300000000-4000000x60 }
+      - { series: 'lockstep_vm_memory_files_bytes{instance="a",vm="heap"}', values: 0x60 }
+    alert_rule_test:
+      - { alertname: LockstepMemoryWillFill, eval_time: 20m }
+      - alertname: LockstepMemoryWillFill
+        eval_time: 60m
+        exp_alerts:
+          - exp_labels: { severity: warning, vm: logs }
+            exp_annotations:
+              summary: >-
+                The memory of logs is nearly full, or will be within 6 hours. Raise --memory, or delete these files or
+                put them on a volume: /app.log (200MiB).
+          - exp_labels: { severity: warning, vm: heap }
+            exp_annotations:
+              summary: "The memory of heap is nearly full, or will be within 6 hours. Raise --memory."

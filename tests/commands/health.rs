@@ -78,6 +78,8 @@ fn every_view_of_a_cluster_names_its_faults_and_what_the_next_loss_would_stop() 
     let mut exported: BTreeSet<&str> = metrics.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
     // It exists only in that mode, in which `pairs/web_page.rs` finds it.
     assert!(exported.insert("lockstep_vm_safe_mode"));
+    // Likewise while memory is mostly used, in `guests/full_memory.rs`.
+    assert!(exported.insert("lockstep_vm_memory_largest_file_bytes"));
     let words = RULES.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
     let missing: Vec<&str> = words.filter(|word| word.starts_with("lockstep_") && !exported.contains(word)).collect();
     assert!(missing.is_empty(), "the rules use {missing:?}, which are not in\n{metrics}");

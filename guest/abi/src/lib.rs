@@ -10,6 +10,8 @@ pub mod exec;
 #[doc(hidden)]
 pub mod flags;
 pub mod inquiry;
+#[doc(hidden)]
+pub mod vitals;
 
 /// Port numbers (I/O space).
 pub mod port {

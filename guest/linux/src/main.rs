@@ -9,6 +9,7 @@
 //! | subsystem | job |
 //! | --- | --- |
 //! | `version` | names the release in the image |
+//! | `vitals` | shows the host the kernel's progress and its free memory |
 //! | `errno` | error numbers |
 //! | `arch` | the processor: entries into the kernel, registers, kernel stacks |
 //! | `clock` | the time that programs see |
@@ -28,6 +29,7 @@
 //! | `event` | `epoll`, `poll`, `select`, and the files that report events |
 //! | `exec` | loads and rewrites programs; the vDSO |
 //! | `inquiry` | answers a debugger on the host |
+//! | `ram_files` | finds the largest files in memory |
 //! | `pressure` | kills a process when memory is used up, and gives free memory back to the host |
 //! | `trap` | exceptions of programs |
 //! | `syscall` | the system calls: `table.rs` lists them, the other files implement them |
@@ -61,6 +63,7 @@ mod paths;
 mod pressure;
 mod process;
 mod procfs;
+mod ram_files;
 mod random;
 mod sched;
 mod signal;
@@ -68,6 +71,7 @@ mod syscall;
 mod trap;
 mod tty;
 mod version;
+mod vitals;
 
 use alloc::rc::Rc;
 use alloc::vec::Vec;
@@ -110,6 +114,8 @@ const DEVICES: sched::Devices = sched::Devices {
         tty::console::poll();
         operator::poll();
         pressure::watch();
+        ram_files::poll();
+        vitals::touch_watchdog();
         if time::power_button_pressed() {
             fs::volume::expect_the_end();
             operator::ask_to_end();

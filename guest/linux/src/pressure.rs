@@ -84,6 +84,7 @@ fn kill_largest() {
     let Some((memory, largest)) = largest else { return };
     let (name, mib) = (user::text(&largest.program.borrow().name), (memory.borrow().resident().0 * PAGE) >> 20);
     report!("linux: out of memory: killed {name}[{}], which had {mib} MiB", largest.id);
+    let files = crate::ram_files::explain().inspect(|files| report!("linux: {files}"));
     let say = largest.namespace.say.borrow().as_ref().and_then(Weak::upgrade);
     if let Some(say) = say {
         let why = match () {
@@ -92,6 +93,7 @@ fn kill_largest() {
             () => "it was the VM's largest process",
         };
         say(&alloc::format!("out of memory: killed {name}, which had {mib} MiB, because {why}"));
+        files.iter().for_each(|files| say(files));
     }
     living.iter().filter(|(other, _)| Rc::ptr_eq(other, memory)).for_each(|(_, process)| process.end_for_memory());
     *VICTIM.borrow_mut() = Some((largest.id, clock::now_ns()));

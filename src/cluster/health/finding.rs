@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use lockstep_hypervisor::status::space::Shortage;
 use serde::{Serialize, Serializer};
 
 use super::progress::Stall;
@@ -122,6 +123,9 @@ pub enum Problem {
     ServiceDown { service: String, end: String, is_restarting: bool },
     /// The host that runs the VM has no link to the VM's clients.
     RunnerCutOff { host: String },
+    /// The guest's memory, or its file system on a volume, is about to run out.
+    #[doc(hidden)]
+    NearlyFull(Shortage),
 }
 
 impl Finding {
@@ -161,7 +165,7 @@ impl Finding {
             | LogLacksRoom
             | LogCatchesUp { .. }
             | NoFailover { .. } => Severity::Risk,
-            SafeMode { .. } | Advice { .. } => Severity::Notice,
+            SafeMode { .. } | Advice { .. } | NearlyFull(_) => Severity::Notice,
         }
     }
 }
@@ -280,6 +284,7 @@ impl fmt::Display for Problem {
             Paused { vm } => write!(f, "it is paused (lockstep resume {vm})"),
             Unhealthy { vm } => write!(f, "it is unhealthy: its health check fails (lockstep logs {vm})"),
             FileSystemFull { volume } => write!(f, "its volume `{volume}` is full (lockstep volume resize {volume})"),
+            NearlyFull(shortage) => shortage.fmt(f),
             NoBackup { advice: None } => f.write_str("it has no backup that could take over"),
             NoBackup { advice: Some(advice) } | Advice { advice } => f.write_str(advice),
             SafeMode { cause, remedy } => write!(f, "it runs in safe mode, which is slower: {cause}. {remedy}"),

@@ -10,6 +10,7 @@ use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::details::{Details, PairStatus, SafeModeCause, SnapshotStatus};
 use lockstep_hypervisor::status::services::ServiceStatus;
+use lockstep_hypervisor::status::space::GuestMemory;
 use lockstep_store::catalogue::{Catalogue, CatalogueError, Known, VolumeRecord};
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::link;
@@ -54,6 +55,8 @@ pub struct Observation {
     pub(super) safe_modes: BTreeMap<String, SafeModeCause>,
     /// What keeps the logs of VMs from being shortened.
     pub(super) snapshots: BTreeMap<String, SnapshotStatus>,
+    /// The memory of guests, by VM.
+    pub(super) memories: BTreeMap<String, GuestMemory>,
     /// The services of shared VMs, by VM.
     pub(super) services: BTreeMap<String, Vec<ServiceStatus>>,
     /// How the VMs get along with other processors.
@@ -114,6 +117,7 @@ impl Observation {
             services,
             addresses,
             snapshots: details.iter().filter_map(|(vm, it)| Some((vm.clone(), it.snapshots.clone()?))).collect(),
+            memories: details.iter().filter_map(|(vm, it)| Some((vm.clone(), it.guest_memory.clone()?))).collect(),
             pairs: details.into_iter().map(|(vm, it)| (vm, it.pair)).collect(),
             ..Observation::default()
         }

@@ -219,6 +219,30 @@ fn safe_mode_is_a_notice_with_its_cause_and_its_remedy() {
 }
 
 #[test]
+fn memory_and_volumes_get_a_notice_before_they_run_out() {
+    use lockstep_hypervisor::status::space::GuestMemory;
+    use lockstep_hypervisor::status::{DiskStatus, VolumeUsage};
+    let with_left = |mib: u64| {
+        after(|seen| {
+            let (total_bytes, available_bytes) = (1000 << 20, mib << 20);
+            seen.memories.insert("db".into(), GuestMemory { total_bytes, available_bytes, ..GuestMemory::default() });
+            let (used_bytes, available_bytes) = (Some(total_bytes - available_bytes), Some(available_bytes));
+            let volumes =
+                vec![VolumeUsage { name: "data".into(), size_bytes: total_bytes, used_bytes, available_bytes }];
+            status(seen, "a").disk = Some(DiskStatus { volumes, ..DiskStatus::default() });
+        })
+    };
+    assert_eq!(with_left(120).findings, []);
+    let low = with_left(90);
+    says(&low, Severity::Notice, "its memory has only 90 of 1000 MiB left: raise --memory");
+    says(&low, Severity::Notice, "`data` has only 90 MiB left (lockstep volume resize data)");
+    let json = json!(low.findings[0]);
+    assert_eq!([&json["kind"], &json["resource"]], ["nearly-full", "memory"]);
+    let severities = Vec::from_iter(with_left(0).findings.iter().map(Finding::severity));
+    assert_eq!(severities, [Severity::Outage, Severity::Notice]);
+}
+
+#[test]
 fn a_vm_whose_writes_do_not_complete_is_stalled_and_no_loss_is_called_survived() {
     let stalled = |text, fault: fn(&mut Observation)| {
         let health = after(fault);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use lockstep_hypervisor::status::services::ServiceStatus;
+use lockstep_hypervisor::status::space::{GuestMemory, Shortage};
 use lockstep_hypervisor::status::{GuestState, Health, Role, Status};
 use lockstep_replication::ReleaseOn;
 use lockstep_replication::phase::Phase;
@@ -81,6 +82,9 @@ pub struct VmHealth {
     /// Whether each of Compose's services in it runs and passes its health check.
     #[doc(hidden)]
     pub services: BTreeMap<String, bool>,
+    /// Its guest's memory, if that was observed.
+    #[doc(hidden)]
+    pub memory: Option<GuestMemory>,
 }
 
 /// Adds the dependencies and the findings of all VMs. Those of their volumes and logs must be there.
@@ -102,6 +106,7 @@ pub(super) fn examine(
                     problems.push(safe_mode::problem(name, seen.safe_modes.get(name)));
                 }
                 problems.extend(seen.snapshots.get(name).into_iter().flat_map(snapshots::problems));
+                problems.extend(case.shortages(runner).map(Problem::NearlyFull));
                 if runner.role != Role::Primary && case.wants_backup(runner) {
                     problems.push(Problem::NoBackup { advice: advice.take() });
                 }
@@ -205,6 +210,12 @@ impl Case<'_> {
         problems
     }
 
+    /// What is about to run out. A volume that is full already is an outage instead.
+    fn shortages(&self, runner: &Replica) -> impl Iterator<Item = Shortage> {
+        let all = self.status(runner).map(|status| Shortage::all(status, self.seen.memories.get(self.name)));
+        all.into_iter().flatten().filter(|it| !matches!(it, Shortage::Volume { available_bytes: 0, .. }))
+    }
+
     /// Why a replica could not win the next generation, which it needs to outlive the other one.
     fn no_failover(&self, replica: &Replica) -> Option<Problem> {
         let arbiter = self.status(replica)?.arbiter.as_ref().filter(|arbiter| arbiter.forbids_failover())?;
@@ -301,6 +312,7 @@ impl Case<'_> {
             Condition::Protected => VmState::Degraded,
         };
         let services = services::are_up(self.vm, &self.seen.figures, self.services());
-        VmHealth { state, is_stopped: runner.is_none() && self.is_stopped(), if_lost, services }
+        let memory = self.seen.memories.get(self.name).cloned();
+        VmHealth { state, is_stopped: runner.is_none() && self.is_stopped(), if_lost, services, memory }
     }
 }

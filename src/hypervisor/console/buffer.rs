@@ -20,6 +20,7 @@ use crate::console_port::wire::Ended;
 use crate::status::details::StoringStatus;
 use crate::status::kernel::Kernel;
 use crate::status::services::Services;
+use crate::status::space::GuestMemory;
 use crate::status::{ConsoleStatus, Health, Role};
 use lockstep_machine::machine::interface::{ConsoleInput, EndReason, Stream};
 use lockstep_machine::machine::snapshot::Boot;
@@ -90,6 +91,7 @@ struct Inner {
     reported_peer: Option<String>,
     health: Option<Health>,
     services: Services,
+    guest_memory: Option<GuestMemory>,
 }
 
 impl ConsoleBuffer {
@@ -123,6 +125,7 @@ impl ConsoleBuffer {
                 reported_peer: None,
                 health: None,
                 services: Services::default(),
+                guest_memory: None,
             }),
             waiting_bytes: AtomicUsize::new(0),
             changed: Notify::new(),

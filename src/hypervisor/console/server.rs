@@ -370,6 +370,10 @@ fn answer_status(shared: &Shared, out: &mut Vec<u8>) {
         snapshots: shared.control.snapshot_status(),
         has_lost_writes: shared.control.has_lost_writes(),
         address: shared.control.address(),
+        guest_memory: shared
+            .console
+            .guest_memory()
+            .filter(|_| matches!(status.role, Role::Primary | Role::Unprotected)),
         pair: shared.control.pair_status(),
         services: if status.role == Role::Backup {
             Vec::new()

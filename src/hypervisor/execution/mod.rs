@@ -15,6 +15,8 @@ use lockstep_machine::machine::interface::{ConsoleInput, EndReason, Health, Stre
 use lockstep_machine::machine::packets::{Offloads, Packets};
 use lockstep_machine::machine::system_calls::CallNames;
 
+use crate::status::space::GuestMemory;
+
 /// The console's back end: receives output and supplies input. Called on the vCPU thread.
 pub trait Console: Send + Sync {
     /// The live guest wrote `bytes`, logged as `entry`. They may leave this host once that entry is released.
@@ -48,6 +50,9 @@ pub trait Console: Send + Sync {
     /// The live guest shows these states of its containers. `_is_inherited`: another host may have seen them already.
     #[doc(hidden)]
     fn containers(&self, _text: &str, _is_inherited: bool) {}
+    /// The live guest shows this use of its memory.
+    #[doc(hidden)]
+    fn memory(&self, _memory: Option<GuestMemory>) {}
     /// Waits at most this long until the guest may write more to its streams. False: it may not yet.
     fn wait_for_readers(&self, _patience: Duration) -> bool {
         true
@@ -247,6 +252,10 @@ impl Console for crate::console::buffer::ConsoleBuffer {
 
     fn containers(&self, text: &str, is_inherited: bool) {
         self.with_services(|services| services.update(text, is_inherited));
+    }
+
+    fn memory(&self, memory: Option<GuestMemory>) {
+        self.set_guest_memory(memory);
     }
 
     fn health(&self, health: Option<Health>) {

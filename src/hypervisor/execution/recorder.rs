@@ -13,16 +13,19 @@ use lockstep_machine::machine::blocks::{Completion, Completions, Outcome, Reques
 use lockstep_machine::machine::digest::Digest;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{
-    ConsoleInput, Control, EndReason, Event, Halt, Inputs, KernelState, Outputs, Question, Readiness, Stream, Until,
+    ConsoleInput, Control, EndReason, EndRequest, Event, Halt, Inputs, KernelState, Outputs, Question, Readiness,
+    Stream, Until,
 };
 use lockstep_machine::machine::packets::{Offloads, Packets};
 use lockstep_machine::machine::preemption::Part;
 use lockstep_machine::machine::snapshot::MachineState;
+use lockstep_machine::machine::vitals::Vitals;
 use lockstep_machine::os::clock::{boot_clock_ns, wall_offset_ns};
 use lockstep_machine::os::host_events::{Captured, HostEvents};
 
 use super::schedule::Schedule;
 use super::{Backends, has_flush};
+use crate::status::space::GuestMemory;
 use crate::stop::DISK_TIMEOUT;
 
 /// Receives the log entries of a live machine.
@@ -113,6 +116,7 @@ pub struct Recorder<L> {
     has_streams: bool,
     kernel: KernelState,
     containers_version: Option<u64>,
+    memory_version: Option<u64>,
     /// The next entry at the last change of the guest's health, while that change waits for the flushes before it.
     health_waits_at: Option<u64>,
     /// The room for console input and for messages of `exec` when no input was found last. More may have waited.
@@ -152,6 +156,7 @@ impl<L: Log> Recorder<L> {
             has_streams: false,
             kernel: KernelState::default(),
             containers_version: None,
+            memory_version: None,
             searched_rooms: [usize::MAX; 2],
             health_waits_at: None,
             ended_after: None,
@@ -451,6 +456,21 @@ impl<L: Log> Inputs for Recorder<L> {
 
     fn is_overdue(&mut self) -> bool {
         self.events.is_overdue()
+    }
+
+    fn observe_vitals(&mut self, vitals: &Vitals) {
+        let version = vitals.memory_version();
+        if self.memory_version.replace(version) != Some(version) {
+            self.backends.console.memory(GuestMemory::of(vitals));
+        }
+    }
+
+    fn used_ns(&self) -> Option<u64> {
+        self.events.used_ns()
+    }
+
+    fn end_request(&self) -> Option<EndRequest> {
+        self.events.end_request()
     }
 
     fn is_live(&self) -> bool {

@@ -9,11 +9,12 @@ use lockstep_machine::machine::blocks::Requests;
 use lockstep_machine::machine::digest::Digest;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{
-    Control, EndReason, Event, Halt, Inputs, KernelState, Outputs, Question, Readiness, Stream, Until,
+    Control, EndReason, EndRequest, Event, Halt, Inputs, KernelState, Outputs, Question, Readiness, Stream, Until,
 };
 use lockstep_machine::machine::packets::Packets;
 use lockstep_machine::machine::preemption::Part;
 use lockstep_machine::machine::snapshot::MachineState;
+use lockstep_machine::machine::vitals::Vitals;
 
 /// The current role.
 enum Mode<S, L> {
@@ -193,6 +194,20 @@ impl<S: Source, L: Log, T: RoleChange<S, L>> Inputs for RoleSwitch<S, L, T> {
 
     fn is_overdue(&mut self) -> bool {
         if let Mode::Recording(live) = &mut self.mode { live.is_overdue() } else { false }
+    }
+
+    fn observe_vitals(&mut self, vitals: &Vitals) {
+        if let Mode::Recording(live) = &mut self.mode {
+            live.observe_vitals(vitals);
+        }
+    }
+
+    fn used_ns(&self) -> Option<u64> {
+        if let Mode::Recording(live) = &self.mode { live.used_ns() } else { None }
+    }
+
+    fn end_request(&self) -> Option<EndRequest> {
+        if let Mode::Recording(live) = &self.mode { live.end_request() } else { None }
     }
 
     fn is_live(&self) -> bool {

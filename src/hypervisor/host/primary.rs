@@ -364,7 +364,7 @@ impl RoleDriver for Driver<'_> {
             Action::SlowDown { per_mille } => self.role.recording.events.set_slow_down(per_mille.into()),
             Action::Ask(question) => self.host.arbiter_client.ask(question),
             Action::StopGuest if self.role.leaves => self.host.operations.push_front(Operation::Stop),
-            Action::StopGuest => self.role.recording.events.stop(),
+            Action::StopGuest => self.role.recording.events.force_stop(),
             Action::BeginTransfer { transfer } => {
                 if let Some(guest) = &self.host.guest {
                     self.send(Message::Transfer(encode_boot(&guest.boot)?.into()));
@@ -454,6 +454,10 @@ impl RoleDriver for Driver<'_> {
         if self.role.starts_paused && self.protocol.phase() == Phase::Protected {
             self.role.starts_paused = false;
             self.role.recording.events.control(Control::Resume);
+        }
+        if self.host.operations.contains(&Operation::Stop) {
+            // A guest that hangs never pauses for its switch.
+            self.role.recording.events.stop_if_stuck();
         }
         // During a switch the operators' requests wait. They are carried out on the host where the guest continues.
         while !self.role.leaves

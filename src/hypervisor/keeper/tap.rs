@@ -9,12 +9,13 @@ use lockstep_machine::machine::digest::Digest;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::incident::{Incident, Kind};
 use lockstep_machine::machine::interface::{
-    EndReason, Event, Halt, Inputs, KernelState, Outputs, Question, Readiness, Stream, Until,
+    EndReason, EndRequest, Event, Halt, Inputs, KernelState, Outputs, Question, Readiness, Stream, Until,
 };
 use lockstep_machine::machine::packets::Packets;
 use lockstep_machine::machine::pages::Pages;
 use lockstep_machine::machine::preemption::Part;
 use lockstep_machine::machine::snapshot::MachineState;
+use lockstep_machine::machine::vitals::Vitals;
 
 use super::Shared;
 use super::stretch::Clocks;
@@ -192,6 +193,18 @@ impl<I: Inputs> Inputs for Tapped<'_, I> {
 
     fn is_overdue(&mut self) -> bool {
         self.inner.is_overdue()
+    }
+
+    fn observe_vitals(&mut self, vitals: &Vitals) {
+        self.inner.observe_vitals(vitals);
+    }
+
+    fn used_ns(&self) -> Option<u64> {
+        self.inner.used_ns()
+    }
+
+    fn end_request(&self) -> Option<EndRequest> {
+        self.inner.end_request()
     }
 
     fn is_live(&self) -> bool {

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::kernel::Kernel;
 use super::services::ServiceStatus;
+use super::space::GuestMemory;
 
 /// See the module. Hosts of earlier releases give none of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +31,9 @@ pub struct Details {
     /// The guest's `--address` or its lease, if this host runs it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<std::net::Ipv4Addr>,
+    /// The guest's memory, if this host runs it and its kernel says.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub guest_memory: Option<GuestMemory>,
     /// How the guest gets along with other processors.
     #[doc(hidden)]
     #[serde(flatten)]

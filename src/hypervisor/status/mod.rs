@@ -17,6 +17,8 @@ pub mod kernel;
 mod log;
 #[doc(hidden)]
 pub mod services;
+#[doc(hidden)]
+pub mod space;
 mod usage;
 
 pub use arbiter::{ArbiterStatus, RegisterStatus};

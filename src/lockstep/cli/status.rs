@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::process::runtime;
+use lockstep_hypervisor::status::space::{GuestMemory, Shortage};
 use lockstep_hypervisor::units;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -42,6 +43,7 @@ struct Shown {
     status: lockstep_hypervisor::status::Status,
     /// Earlier releases do not say.
     backend: Option<String>,
+    guest_memory: Option<GuestMemory>,
     #[serde(flatten)]
     pair: lockstep_hypervisor::status::details::PairStatus,
 }
@@ -51,6 +53,9 @@ impl std::fmt::Display for Shown {
         write!(f, "{}", self.status)?;
         if self.pair.verifies_outputs {
             write!(f, "\n{:<14} leave when the backup has reproduced them", "outputs")?;
+        }
+        for shortage in Shortage::all(&self.status, self.guest_memory.as_ref()) {
+            write!(f, "\n{:<14} {shortage}", "notice")?;
         }
         self.backend.iter().try_for_each(|backend| write!(f, "\n{:<14} {backend}", "back end"))
     }
@@ -77,6 +82,7 @@ pub fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
                 let status = request::details(address, PATIENCE).await.map(|(status, details)| Shown {
                     status,
                     backend: details.backend,
+                    guest_memory: details.guest_memory,
                     pair: details.pair,
                 });
                 answered |= status.is_ok();

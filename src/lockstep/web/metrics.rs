@@ -6,6 +6,7 @@ use std::fmt;
 use lockstep_cluster::health::{Assessment, Harm, MachineState, Problem, Severity, Subject, VmState};
 use lockstep_cluster::local_system::report::DiskFault;
 use lockstep_cluster::state::Vm;
+use lockstep_hypervisor::status::space::GuestMemory;
 use lockstep_hypervisor::status::{Role, Status};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text};
@@ -99,6 +100,7 @@ pub fn of_assessed_vms(metrics: &mut Metrics, health: &Assessment) {
         let state = vm.state.to_string();
         let help = "1 for the VM's state, as `lockstep vms` shows it";
         metrics.gauge("lockstep_vm_state", help, &[("vm", name), ("state", &state)], 1.0);
+        vm.memory.iter().for_each(|memory| of_memory(metrics, name, memory));
         for (service, is_up) in &vm.services {
             let help = "1 while a service of Compose runs and passes its health check";
             metrics.gauge("lockstep_service_up", help, &[("vm", name), ("service", service)], f64::from(*is_up));
@@ -114,6 +116,25 @@ pub fn of_assessed_vms(metrics: &mut Metrics, health: &Assessment) {
         }
         if vm.if_lost.contains(&Harm::NoMajority) {
             metrics.clear("lockstep_vm_failover_possible", name);
+        }
+    }
+}
+
+fn of_memory(metrics: &mut Metrics, vm: &str, memory: &GuestMemory) {
+    for (name, help, bytes) in [
+        ("lockstep_vm_memory_total_bytes", "MemTotal in the guest", memory.total_bytes),
+        ("lockstep_vm_memory_available_bytes", "MemAvailable in the guest", memory.available_bytes),
+        ("lockstep_vm_memory_files_bytes", "What files outside of volumes take of its memory", memory.files_bytes),
+    ] {
+        metrics.gauge(name, help, &[("vm", vm)], bytes as f64);
+    }
+    // Each path is a new series, so temporary files get none while there is room.
+    if memory.available_bytes < memory.total_bytes / 2 {
+        // Two files may be shown with one path, but a series must be unique.
+        let files = BTreeMap::from_iter(memory.largest_files.iter().rev().map(|file| (&file.path, file.bytes)));
+        for (path, bytes) in files {
+            let help = "The largest files in its memory, while more than half of that is used";
+            metrics.gauge("lockstep_vm_memory_largest_file_bytes", help, &[("vm", vm), ("path", path)], bytes as f64);
         }
     }
 }

@@ -169,6 +169,7 @@ impl Blank {
             tracer: None,
             debug: None,
             between_points: false,
+            watchdog: Default::default(),
         };
         machine.show_system_calls(calls);
         machine

@@ -20,6 +20,7 @@ use super::incident::Incident;
 use super::packets::{Offloads, Packets};
 use super::preemption::Part;
 use super::snapshot::MachineState;
+use super::vitals::Vitals;
 
 /// What can stop a machine, reported by [`Inputs`] or [`Outputs`].
 #[derive(Debug, thiserror::Error)]
@@ -161,6 +162,16 @@ pub enum Until {
     Poll(u64),
 }
 
+/// A request to end the guest, which has not reached it.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EndRequest {
+    /// It waits for the next execution point.
+    Orderly,
+    /// It does not wait for a guest that is overdue.
+    Forced,
+}
+
 /// What a guest can ask its host. Each answer is a 64-bit number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Question {
@@ -210,6 +221,19 @@ pub trait Inputs {
     /// where it is. Never in a replay.
     fn is_overdue(&mut self) -> bool {
         false
+    }
+    /// Called at each tick of a guest that has vitals.
+    #[doc(hidden)]
+    fn observe_vitals(&mut self, _vitals: &Vitals) {}
+    /// The vCPU's processor time, for the watchdog. `None` in a replay.
+    #[doc(hidden)]
+    fn used_ns(&self) -> Option<u64> {
+        None
+    }
+    /// Whether the guest is to end. Never in a replay.
+    #[doc(hidden)]
+    fn end_request(&self) -> Option<EndRequest> {
+        None
     }
     /// Whether the inputs come from this host now, and not from a log.
     fn is_live(&self) -> bool {

@@ -36,6 +36,9 @@ pub mod threads;
 pub mod vcpu;
 pub mod vcpu_state;
 mod vector_state;
+#[doc(hidden)]
+pub mod vitals;
+mod watchdog;
 
 pub use backend::Backend;
 pub use blank::Blank;

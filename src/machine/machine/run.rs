@@ -38,6 +38,7 @@ use super::system_calls::{CallNames, Tracer};
 use super::threads::Shown;
 use super::vcpu::{Exit, KvmError, RepeatedExit, Vcpu, traps};
 use super::vcpu_state::VcpuState;
+use super::watchdog::Watchdog;
 use crate::machine::devices::pv::describe_cpu;
 use crate::machine::devices::{Devices, streams};
 use lockstep_abi::{port, pv, safepoint, virtio};
@@ -45,6 +46,7 @@ use lockstep_abi::{port, pv, safepoint, virtio};
 pub mod debug;
 mod discard;
 mod flags;
+mod hang;
 mod incident;
 mod preempt;
 mod state;
@@ -136,6 +138,7 @@ pub struct Machine {
     pub(super) debug: Option<debug::Debug>,
     /// The last run has ended between two execution points.
     pub(super) between_points: bool,
+    pub(super) watchdog: Watchdog,
 }
 
 impl Machine {
@@ -265,6 +268,9 @@ impl Machine {
                 time_record: self.devices.pv.has_time_record(),
                 wall_offset_ns: self.devices.pv.wall_offset_ns(),
             };
+            if ready.idle {
+                self.watchdog.reset();
+            }
             let (streams, memory) = (&self.devices.streams, &self.memory);
             interface.observe(streams.kernel_state(memory));
             interface.observe_containers(streams.containers_version(memory), &|| streams.containers(memory));
@@ -279,6 +285,9 @@ impl Machine {
                 Some(Event::Tick) => {
                     self.devices.tick();
                     transmit(&mut self.devices, &self.memory, self.at, interface)?;
+                    if let Some(reason) = self.check_vitals(interface)? {
+                        return Ok(Some(reason));
+                    }
                 }
                 Some(Event::Console(input)) => self.devices.receive_input(&input, &self.memory),
                 Some(Event::Packets(packets)) => self.devices.receive_packets(&self.memory, &packets),
@@ -381,8 +390,13 @@ impl Machine {
             match exit {
                 Exit::Interrupted => {
                     interface.interrupted(self.at).inspect_err(|_| self.between_points = true)?;
-                    if interface.is_overdue() && self.preempt(interface, is_safe, &mut deferred_until)? {
-                        return Ok(None);
+                    if interface.is_overdue() {
+                        if self.preempt(interface, is_safe, &mut deferred_until)? {
+                            return Ok(None);
+                        }
+                        if let Some(reason) = self.end_if_stuck(interface, is_safe)? {
+                            return Ok(Some(reason));
+                        }
                     }
                     continue;
                 }

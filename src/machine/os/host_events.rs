@@ -18,7 +18,7 @@ use lockstep_abi::pv::HOST_NAME_WORDS;
 use super::clock::{GuestClock, wall_clock_ns};
 use super::kick::{self, GuestThread};
 use crate::log::codec::Encoder;
-use crate::machine::interface::{Control, Halt, Question};
+use crate::machine::interface::{Control, EndRequest, Halt, Question};
 use crate::machine::safepoint::Safepoints;
 use crate::machine::snapshot::MachineState;
 
@@ -98,6 +98,7 @@ struct State {
     /// The timer thread leaves out ticks, and must be woken when the guest runs again.
     dozes: bool,
     ended: bool,
+    stops_if_stuck: bool,
     /// The machine is paused.
     paused: bool,
     /// The operator's commands, in order.
@@ -360,6 +361,35 @@ impl HostEvents {
     /// Requests that the machine stops at its next execution point.
     pub fn stop(&self) {
         self.raise(|state| state.due.stop = true);
+    }
+
+    /// Requests that the machine stops if an event is overdue and the guest cannot be preempted.
+    #[doc(hidden)]
+    pub fn stop_if_stuck(&self) {
+        self.state().stops_if_stuck = true;
+    }
+
+    /// Requests that the machine stops, even if it reaches no further execution point.
+    #[doc(hidden)]
+    pub fn force_stop(&self) {
+        self.stop_if_stuck();
+        self.stop();
+    }
+
+    /// vCPU thread: whether the guest is to end.
+    #[doc(hidden)]
+    pub fn end_request(&self) -> Option<EndRequest> {
+        let state = self.state();
+        if state.stops_if_stuck {
+            return Some(EndRequest::Forced);
+        }
+        (state.due.stop || state.controls.contains(&Control::PowerButton)).then_some(EndRequest::Orderly)
+    }
+
+    /// The processor time of the vCPU thread and its guest, in nanoseconds.
+    #[doc(hidden)]
+    pub fn used_ns(&self) -> Option<u64> {
+        self.guest_thread.get()?.used_ns()
     }
 
     /// Abandons the machine: the vCPU thread leaves it at the next signal, safepoint or exit.

@@ -40,6 +40,7 @@ fn rewrite(bytes: &[u8], code_pages: u64) -> Answer<Result<Option<Rewritten>, Er
     let pages = code_pages.max(bytes.len() as u64 / PAGE);
     let progress = || {
         safepoint();
+        crate::vitals::touch_watchdog();
         // Up to the next call, it may add four bits for each byte, and double its lists. Six bits for each byte of
         // code are in no list.
         let needed = 2 * heap::pages().saturating_sub(before + code_pages * 6 / 8) + pages / 2;

@@ -83,6 +83,13 @@ pub fn loaded_names(directory: &Rc<dyn Node>) -> Vec<Rc<[u8]>> {
     entries.borrow().iter().flat_map(Entries::iter).map(|(name, _)| name.clone()).collect()
 }
 
+/// Visits the same names with their files, without a copy. `visit` must not change the directory.
+pub fn visit_loaded(directory: &dyn Node, mut visit: impl FnMut(&[u8], &dyn Node)) {
+    if let Some(MemoryNode { content: Content::Directory(entries, _), .. }) = directory.as_any().downcast_ref() {
+        entries.borrow().iter().flatten().for_each(|(name, node)| visit(name, &**node));
+    }
+}
+
 /// Takes [`make_read_only`] back for one file.
 pub fn make_writable(node: &Rc<dyn Node>) -> Answer<()> {
     own(node).map(|node| node.read_only.set(false))

@@ -354,6 +354,7 @@ impl Frame {
     fn take() -> Option<(Self, bool)> {
         // The kernel is not preempted, and most of its long stretches take frames.
         lockstep_runtime::safepoint();
+        crate::vitals::touch_watchdog();
         allocate(|pool| {
             (pool.free() + pool.min_reserve / 4 > pool.reserve() && !injection::fails()).then(|| pool.take())?
         })

@@ -43,6 +43,7 @@ pub const FILES: Table = &[
     ("sys/kernel/tainted", Fixed("0\n")),
     ("sys/kernel/threads-max", Text(|| format!("{}\n", ids::most()))),
     ("sys/kernel/version", Fixed("#1\n")),
+    ("sys/kernel/watchdog_thresh", Number(&crate::vitals::VITALS.watchdog_threshold_s, 0, 60)),
 ];
 
 fn name(name: &Name) -> String {

@@ -56,6 +56,7 @@ fn copy(from: &Open, at: u64, out: &Open, out_at: Option<u64>, bytes: u64) -> An
             }
             fs::volume::limit_dirty();
             safepoint();
+            crate::vitals::touch_watchdog();
         }
         Ok(())
     };

@@ -52,6 +52,7 @@ fn each_part(buffers: &Buffers, mut with: impl FnMut(u64, usize, usize) -> Answe
                 return Ok(total);
             }
             safepoint();
+            crate::vitals::touch_watchdog();
         }
     }
     Ok(total)

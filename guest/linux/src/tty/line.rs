@@ -31,6 +31,7 @@ struct Shared {
     input_ended: AtomicU64,
     output_length: AtomicU64,
     has_exec: AtomicU64,
+    /// In the second streams, the address of the vitals.
     health: AtomicU64,
     unchecked: AtomicU64,
     suspect: [AtomicU8; streams::SUSPECT_BYTES],
@@ -50,6 +51,7 @@ const _: () = assert!(
         && offset_of!(Shared, output_length) as u64 == streams::OUTPUT_LENGTH
         && offset_of!(Shared, has_exec) as u64 == streams::HAS_EXEC
         && offset_of!(Shared, health) as u64 == streams::HEALTH
+        && offset_of!(Shared, health) as u64 == lockstep_abi::vitals::ADDRESS
         && offset_of!(Shared, unchecked) as u64 == streams::UNCHECKED
         && offset_of!(Shared, suspect) as u64 == streams::SUSPECT
         && offset_of!(Shared, containers) as u64 == streams::CONTAINERS
@@ -94,6 +96,7 @@ pub fn init() {
     if pv::present() {
         let address = lockstep_runtime::memory::physical(&raw const BOTH as u64);
         SHARED.has_exec.store(1, Relaxed);
+        EXEC.health.store(lockstep_runtime::memory::physical(&raw const crate::vitals::VITALS as u64), Relaxed);
         pv::write(STREAMS, address);
         LINE.borrow_mut().has_streams = pv::read(STREAMS) == address;
     }

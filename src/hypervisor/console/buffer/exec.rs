@@ -9,6 +9,7 @@ use super::{Admission, Attachment, ConsoleBuffer, Step};
 use crate::console_port::wire::{Attach, Attached, NotLive, Refusal};
 use crate::status::Health;
 use crate::status::services::Services;
+use crate::status::space::GuestMemory;
 
 const CANNOT: &str = "exec and cp need a Linux program that this version of lockstep has booted, with its own kernel and \
                       without --previous-machine";
@@ -106,6 +107,14 @@ impl ConsoleBuffer {
 
     pub(crate) fn with_services<T>(&self, with: impl FnOnce(&mut Services) -> T) -> T {
         with(&mut self.lock().services)
+    }
+
+    pub(crate) fn guest_memory(&self) -> Option<GuestMemory> {
+        self.lock().guest_memory.clone()
+    }
+
+    pub(crate) fn set_guest_memory(&self, memory: Option<GuestMemory>) {
+        self.lock().guest_memory = memory;
     }
 
     pub(crate) fn set_health(&self, health: Option<Health>) {

@@ -12,6 +12,7 @@ use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend};
 use crate::machine::interface::{Health, KernelState, Stream};
 use crate::machine::memory::Memory;
 use crate::machine::safepoint::PAGE;
+use crate::machine::vitals::Vitals;
 
 const CHECKED: &str = "the streams were checked to lie in memory";
 
@@ -57,6 +58,11 @@ impl Streams {
         let shown = self.word(HEALTH, memory);
         let health = [Health::Starting, Health::Healthy, Health::Unhealthy].into_iter().find(|&is| is as u64 == shown);
         KernelState { exec_room: exec.room(memory), health }
+    }
+
+    /// The vitals of the guest's kernel, if it has any.
+    pub(in crate::machine) fn vitals(&self, memory: &Memory) -> Option<Vitals> {
+        Vitals::read(self.exec(memory)?.word(lockstep_abi::vitals::ADDRESS, memory), memory)
     }
 
     /// Whether programs run code that cannot be replayed, as far as the guest's kernel knows.

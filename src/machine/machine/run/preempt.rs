@@ -102,7 +102,7 @@ impl Machine {
     }
 
     /// Logs the state that a replay takes at `at`.
-    fn log_state(
+    pub(super) fn log_state(
         &mut self,
         interface: &mut impl Outputs,
         at: ExecutionPoint,
