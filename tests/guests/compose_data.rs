@@ -72,6 +72,29 @@ fn data_follow_a_renamed_folder_a_renamed_directory_and_a_change_to_a_named_volu
 }
 
 #[test]
+fn a_directory_outside_of_the_project_gets_its_volume_or_nothing_changes() {
+    let project = project("");
+    let user = &project.0;
+    let [first, renamed, second] = ["shop/docker", "store/docker", "second/docker"].map(|path| Folder(user, path));
+    first.define("db", "../data:/data", "name: shop");
+    first.appends("db", "first");
+    rename(user, "shop", "store");
+    renamed.chooses(&renamed.choices()[0]);
+    user.write("second/data/words", "of the first day");
+    for mount in ["~/elsewhere/data:/data", "./data:/data", "../data:/data"] {
+        second.define("db", mount, "name: shop");
+        assert_eq!(second.choices().len(), 2, "{mount}");
+    }
+    // Only the VM tells that this is the same mount.
+    user.gets(&renamed.command("up --no-start"));
+    renamed.define("db", "../state:/data", "name: shop");
+    assert_eq!(renamed.choices().len(), 2);
+    user.gets(&renamed.command("down"));
+    second.chooses(&second.choices()[0]);
+    assert_eq!(second.appends("db", "second"), "first second");
+}
+
+#[test]
 fn neither_a_used_name_nor_a_new_clone_brings_old_data_back() {
     let project = project("");
     let user = &project.0;

@@ -196,6 +196,9 @@ impl Stack<'_> {
         for directory in self.directories().filter(|directory| names.iter().any(|name| name == directory.volume)) {
             inventory.claim(directory.volume, directory.path).await?;
         }
+        for name in Inventory::take(self).await?.unmounted().filter(|name| names.contains(name)) {
+            note!("warning: no service mounts `{name}`. To give it to a directory: up --data-from DIR={name}");
+        }
         Ok(print(&String::from_iter(names.iter().map(|name| format!("volume {name}: restored\n"))))?)
     }
 }

@@ -60,14 +60,15 @@ impl Location {
         &self.directory.path
     }
 
-    fn in_project(&self) -> Option<&Path> {
-        self.path().strip_prefix(&self.project.path).ok()
+    /// The way from the project's folder to the directory: so many levels up, and then this path.
+    fn relative(&self) -> Option<(usize, &Path)> {
+        let mut above = self.project.path.ancestors().enumerate();
+        above.find_map(|(levels, above)| Some((levels, self.path().strip_prefix(above).ok()?)))
     }
 
     /// Whether both are the very same directory, whatever it is called now.
     fn has_inode_of(&self, other: &Location) -> bool {
-        let is_in_same_folder = self.project.has_inode_of(&other.project)
-            && self.in_project().is_some_and(|path| Some(path) == other.in_project());
+        let is_in_same_folder = self.project.has_inode_of(&other.project) && self.relative() == other.relative();
         self.computer == other.computer && (self.directory.has_inode_of(&other.directory) || is_in_same_folder)
     }
 }
@@ -169,6 +170,17 @@ impl Identity {
     /// Whether the volume keeps exactly the directory `here`.
     pub fn keeps(&self, here: &Location) -> bool {
         self.on_computer_of(here).any(|it| it.has_inode_of(here) || it.path() == here.path())
+    }
+
+    /// Whether its project has reached it by the same relative path, such as `../data`.
+    pub fn has_relative_path_of(&self, here: &Location) -> bool {
+        self.locations.iter().any(|it| it.relative() == here.relative())
+    }
+
+    /// Whether its directory and its project's folder are still where they were, and that folder is the one of `here`.
+    /// Then another path means another directory.
+    pub fn is_in_place(&self, here: &Location) -> bool {
+        self.on_computer_of(here).any(|it| it.project == here.project && it.path().exists())
     }
 
     /// Whether it keeps a directory above that one.

@@ -8,7 +8,7 @@ use lockstep_compose::Project;
 use lockstep_store::catalogue::{Catalogue, Known};
 
 use super::identity::{Identity, Location};
-use super::origin::{self, Directory};
+use super::origin::{self, Directory, Origin};
 use super::{Stack, own_name, vm_name};
 use crate::operations::volumes::owners;
 use crate::records::table::Table;
@@ -158,13 +158,17 @@ impl<'a> Inventory<'a> {
             if found.iter().any(|known| known.volume == *volume) {
                 continue;
             }
-            let owner = self.project_with_spelling(volume, directory.path);
+            // Outside of the project, a volume's name has the absolute path, which differs in each checkout.
+            let is_outside = !directory.path.starts_with(&project.directory);
+            let moved = self.identity(volume).filter(|it| is_outside && it.has_relative_path_of(&here));
+            let owner = self.project_with_spelling(volume, directory.path).or(moved.map(|it| &*it.project));
             // Most projects have a `./data`. Only one that does not run may be this one under its former name.
             let former = owner.filter(|owner| !self.running.contains(*owner));
             let reason = match (self.identity(volume), owner) {
                 (Some(it), _) if it.keeps(&here) || (former.is_some() && it.may_have_become(project, &here)) => {
                     it.describe(&here)
                 }
+                (Some(it), _) if moved.is_some() && it.project == project.name => it.describe(&here),
                 (_, Some(owner)) if owner == project.name => format!("has kept {} so far", directory.shown),
                 (None, _)
                     if let Some(vm) = self.last_vm(volume)
@@ -173,6 +177,11 @@ impl<'a> Inventory<'a> {
                     format!("has kept a {} for `{vm}`", directory.shown)
                 }
                 _ if self.is_copy_of(volume, directory).await => "has begun as a copy of the same files".into(),
+                (Some(it), _) if it.is_in_place(&here) => continue,
+                _ if let Some(service) = self.mounted_instead(volume, directory) => {
+                    format!("is what `{service}` has there now")
+                }
+                _ if self.is_namesake(volume, directory).await => "keeps a directory of the same name".into(),
                 _ => continue,
             };
             found.push(Candidate { volume: volume.clone(), reason, is_exact: true });
@@ -182,6 +191,35 @@ impl<'a> Inventory<'a> {
             found.extend(reason.map(|reason| Candidate { volume: volume.clone(), reason, is_exact: true }));
         }
         found
+    }
+
+    /// A service whose VM has this volume where the files now mount the directory.
+    fn mounted_instead(&self, volume: &str, directory: &Directory<'_>) -> Option<&'a String> {
+        let project = self.stack.project;
+        project.services.values().find_map(|service| {
+            let vm = self.stack.state_of(&self.stack.vm_of(&service.name).ok()?).ok()?;
+            let program = vm.spec?.is.guest?.program().ok()?;
+            let present: Vec<_> = match program.containers.iter().find(|it| it.name == service.name) {
+                Some(own) => own.shares.iter().map(|it| (it.volume.clone(), it.directory.clone())).collect(),
+                None => program.mounts().ok()?.named.into_iter().map(|it| (it.name, it.directory)).collect(),
+            };
+            let is_at =
+                |target: &str| present.iter().any(|(name, at)| name == volume && Path::new(at) == Path::new(target));
+            let mut mounts = service.volumes.iter().filter(|it| project.volumes[&it.volume].name == directory.volume);
+            mounts.any(|mount| is_at(&mount.target)).then_some(&service.name)
+        })
+    }
+
+    /// Whether a volume is the project's for a path with the same last part, and one of the two paths can change with the
+    /// checkout, the user or the computer. Of a restored or imported volume, no more is known.
+    async fn is_namesake(&self, volume: &str, directory: &Directory<'_>) -> bool {
+        let (project, own) = (self.stack.project, self.stack.project.directory_volume(directory.path));
+        let [stem, own_stem] = [volume, &own].map(|name| name.rsplit_once('-').map(|(stem, _hash)| stem));
+        if stem != own_stem {
+            return false;
+        }
+        let origin = Origin::read(project, &self.known, volume).await.ok().flatten();
+        !origin.is_some_and(|it| [&it.path, directory.path].iter().all(|path| path.starts_with(&project.directory)))
     }
 
     /// Why a volume without an identity may be the directory's, although its name is not that of any directory.

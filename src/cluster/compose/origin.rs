@@ -119,7 +119,7 @@ impl Origin {
     }
 
     /// `None`: the volume has no record that fits its name.
-    async fn read(project: &Project, known: &Known, volume: &str) -> anyhow::Result<Option<Self>> {
+    pub async fn read(project: &Project, known: &Known, volume: &str) -> anyhow::Result<Option<Self>> {
         let head = first_block(known, volume).await.with_context(|| format!("cannot tell what `{volume}` keeps"))?;
         let mut paths = head[..RECORD_BYTES].split(|byte| *byte == 0).map(OsStr::from_bytes);
         let path = project.directory.join(paths.next().unwrap_or_default());
