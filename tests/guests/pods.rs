@@ -147,6 +147,28 @@ fn a_vm_that_boots_without_compose_starts_what_was_started_in_order() {
 }
 
 #[test]
+fn what_ran_before_an_operator_has_booted_its_vm_runs_afterwards() {
+    let project = project("");
+    let user = &project.0;
+    define(
+        user,
+        &[
+            "db: volumes: [v:/v], restart: always, healthcheck: {test: 'true', interval: 2s}",
+            "job: volumes: [v:/v], command: 'true'",
+            "web: volumes: [v:/v], depends_on: {db: {condition: service_healthy}}",
+        ],
+    );
+    user.gets("compose up -d");
+    eventually("the job's end", || (states(user)[1] == "exited").then_some(()));
+    let ip = std::fs::read_to_string(user.home.path().join(".local/share/lockstep/compose/host/address")).unwrap();
+    for command in ["restart", "update --memory 900"] {
+        user.gets(&format!("{command} shop-db --grace 0 --arbiter zk://{ip}:27710"));
+        assert_eq!(services(user)[0]["Health"], "healthy", "{command}");
+        assert_eq!(states(user), ["running", "created", "running"], "{command}");
+    }
+}
+
+#[test]
 fn services_join_and_leave_a_vm_with_their_data() {
     let store = "  store: {<<: *small, command: httpd -f -h /data, volumes: ['./data:/data', './note:/note:ro'],
     extra_hosts: ['given:192.0.2.1'], dns_search: corp.test}\n";

@@ -126,6 +126,8 @@ pub enum Problem {
     /// The guest's memory, or its file system on a volume, is about to run out.
     #[doc(hidden)]
     NearlyFull(Shortage),
+    /// A service without a restart policy has not started since its shared VM was booted again.
+    ServiceLeftDown { project: String, service: String },
 }
 
 impl Finding {
@@ -165,7 +167,7 @@ impl Finding {
             | LogLacksRoom
             | LogCatchesUp { .. }
             | NoFailover { .. } => Severity::Risk,
-            SafeMode { .. } | Advice { .. } | NearlyFull(_) => Severity::Notice,
+            SafeMode { .. } | Advice { .. } | NearlyFull(_) | ServiceLeftDown { .. } => Severity::Notice,
         }
     }
 }
@@ -251,6 +253,11 @@ impl fmt::Display for Problem {
                 let state = if *is_restarting { "is restarting" } else { "is down" };
                 write!(f, "its service `{service}` {state}. It has {end} (lockstep compose logs {service})")
             }
+            ServiceLeftDown { project, service } => write!(
+                f,
+                "its last boot has left `{service}` down, which has no `restart` policy. To start it: lockstep compose \
+                 -p {project} start {service}"
+            ),
             CannotTakePart { reason } => f.write_str(reason),
             ArbiterIsolated => f.write_str("its arbiter is cut off from the others"),
             RunnerCutOff { host } => write!(f, "its host {host} has no link to its clients: check the cable"),

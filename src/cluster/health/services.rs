@@ -32,6 +32,15 @@ pub(super) fn problem(status: &ServiceStatus) -> Option<Problem> {
     Some(Problem::ServiceDown { service: status.name.clone(), end, is_restarting: status.is_restarting })
 }
 
+/// The services that the last boot has left down.
+pub(super) fn left_down(vm: &Vm, shown: &[ServiceStatus]) -> Vec<Problem> {
+    let program = program(vm).unwrap_or_default();
+    let project = program.service.as_deref().and_then(|label| label.split('/').next()).unwrap_or_default();
+    let has_not_run = |name: &str| shown.iter().any(|it| it.name == name && !it.is_running && it.end.is_none());
+    let down = program.skipped_at_boot().filter(|it| has_not_run(&it.name) && !program.is_job(&it.name));
+    down.map(|it| Problem::ServiceLeftDown { project: project.into(), service: it.name.clone() }).collect()
+}
+
 /// Whether each service of a VM runs and passes its health check. One that was not observed is left out.
 pub(super) fn are_up(vm: &Vm, figures: &Figures, shown: &[ServiceStatus]) -> BTreeMap<String, bool> {
     let Program { containers, service, .. } = program(vm).unwrap_or_default();

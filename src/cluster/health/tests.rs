@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use lockstep_arbiter::Claim;
 use lockstep_hypervisor::status::details::{SafeModeCause, SnapshotStatus};
+use lockstep_hypervisor::status::services::ServiceStatus;
 use lockstep_hypervisor::status::{ArbiterStatus, Health, LogKindStatus, LogNodeStatus, LogStatus, Role, Status};
 use lockstep_replication::phase::Phase;
 use lockstep_store::catalogue::{NodeRecord, Owner};
@@ -20,7 +21,7 @@ use super::*;
 use crate::local_system::report::{Disk, DiskFault, Failure, HostReport, Service};
 use crate::records::placement::Placement;
 use crate::records::{Host, Replica};
-use crate::spec::{Log, Spec};
+use crate::spec::{Guest, Log, Spec};
 use crate::state::{HostView, Versioned, View, Vm};
 
 const HOSTS: [&str; 5] = ["a", "b", "c", "d", "e"];
@@ -199,6 +200,20 @@ fn the_loss_of_a_host_whose_disk_hangs_is_survived_although_it_runs_the_vm() {
         seen.figures.insert("b".into(), Err(String::new()));
     });
     assert_eq!(without_successor.machines["a"].if_lost, [Harm::VmDown("db".into())]);
+}
+
+#[test]
+fn a_service_that_a_boot_has_left_down_is_a_notice_unless_it_is_a_job_or_was_stopped() {
+    let options = "--compose-service=shop/db --pod=db:restart=always --pod=db:after=completed:job --pod=job:image=x \
+                   --pod=web:image=x --pod=off:image=x --pod-started=db --pod-started=job --pod-started=web";
+    let health = after(|seen| {
+        let guest = Guest { options: options.split(' ').map(String::from).collect(), ..Guest::default() };
+        vm(seen).spec.as_mut().unwrap().is.guest = Some(guest);
+        let unstarted = |name| serde_json::from_value::<ServiceStatus>(json!({ "name": name })).unwrap();
+        seen.services.insert("db".into(), ["db", "job", "web", "off"].map(unstarted).into());
+    });
+    says(&health, Severity::Notice, "lockstep compose -p shop start web");
+    assert_eq!(health.findings.len(), 1);
 }
 
 #[test]

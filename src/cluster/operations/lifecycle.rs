@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 use super::orders::{Managed, Until};
 use super::protect::{Change, Mode, Request};
+use super::services::Interrupted;
 use super::update::stop_quietly;
 use crate::records::table::stop_timeouts;
 use crate::spec::Spec;
@@ -54,7 +55,9 @@ pub(crate) async fn await_verdict(managed: &Managed, name: &str) -> anyhow::Resu
 
 /// Boots a VM that has ended, and waits until it runs as specified.
 pub async fn start(managed: &Managed, name: &str) -> anyhow::Result<ExitCode> {
-    managed.wait(name, &order_start(managed, name).await?, Until::AsSpecified).await
+    let before = order_start(managed, name).await?;
+    let services = if before.runner().is_none() { Interrupted::of(&before).await } else { Interrupted::default() };
+    services.resume(managed, name, managed.wait(name, &before, Until::AsSpecified).await?).await
 }
 
 /// Lets the agents boot a VM if it has ended. Returns its state before that.
@@ -74,10 +77,13 @@ pub(crate) async fn order_start(managed: &Managed, name: &str) -> anyhow::Result
 
 /// Stops a VM, whose program has `grace` to end, and starts it again.
 pub async fn restart(managed: &mut Managed, name: &str, grace: Duration) -> anyhow::Result<ExitCode> {
-    bootable(managed, name)?;
+    let services = Interrupted::of(&bootable(managed, name)?).await;
     super::unsaved::warn(managed, name, "", name).await;
     match stop_quietly(managed, name, grace).await? {
-        ExitCode::SUCCESS => start(managed, name).await,
+        ExitCode::SUCCESS => {
+            let booted = managed.wait(name, &order_start(managed, name).await?, Until::AsSpecified).await?;
+            services.resume(managed, name, booted).await
+        }
         interrupted => Ok(interrupted),
     }
 }

@@ -8,6 +8,7 @@
 //! | [`protect`] | lets the agents manage a VM, or changes its specification |
 //! | [`stop`] | stops a VM |
 //! | `unsaved` | warns of the files that it loses then |
+//! | `services` | starts the services of a shared VM again after a boot |
 //! | [`update`] | boots it again with a new image or setting |
 //! | [`lifecycle`] | starts, restarts and removes it |
 //! | [`console_output`] | reads its output from its console |
@@ -19,6 +20,7 @@ pub mod logs;
 pub mod networks;
 pub mod orders;
 pub mod protect;
+mod services;
 pub mod stop;
 pub(crate) mod unsaved;
 pub mod update;

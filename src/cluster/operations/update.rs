@@ -8,6 +8,7 @@ use lockstep_hypervisor::output::print;
 
 use super::orders::{Managed, NotStarted, Until};
 use super::protect::Request;
+use super::services::Interrupted;
 use super::stop::stop;
 use crate::records::placement::Placement;
 use crate::spec::{Spec, difference};
@@ -36,6 +37,7 @@ pub async fn update(
     // Changes wait in the specification until the boot. So the same command completes an update that was interrupted.
     let vm = managed.vm(&*managed.view()?, name)?.clone();
     let stops = new.next_boot.is_some() && vm.runner().is_some();
+    let services = if stops { Interrupted::of(&vm).await } else { Interrupted::default() };
     if stops {
         let stopped = stop_quietly(&mut managed, name, grace).await;
         if !matches!(stopped, Ok(ExitCode::SUCCESS)) {
@@ -51,12 +53,13 @@ pub async fn update(
     }
     let failure = match managed.wait(name, &before, Until::AsSpecified).await {
         Err(error) if stops => error.downcast::<NotStarted>()?,
-        result => return result,
+        booted => return services.resume(&managed, name, booted?).await,
     };
     note!("{}", failure.what);
     note!("going back to the old version of `{name}`");
     let went_back = go_back(&mut managed, name, [&new.at_next_boot(), &old], grace).await;
     went_back.with_context(|| format!("the new version of `{name}` did not start, and going back has failed"))?;
+    services.resume(&managed, name, ExitCode::SUCCESS).await?;
     bail!("the new version of `{name}` did not start, so it runs its old version again")
 }
 

@@ -31,6 +31,11 @@ impl Container {
         settings
     }
 
+    /// What it waits for at a boot: each condition, and the container that must meet it.
+    pub(crate) fn dependencies(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.after.iter().filter_map(|after| after.split_once(':'))
+    }
+
     /// The directories of its volumes.
     pub(crate) fn volume_directories(&self) -> Vec<String> {
         self.shares.iter().map(|share| share.directory.clone()).collect()
@@ -111,10 +116,23 @@ impl Program {
         settings.extend(restart.iter().map(|policy| ("restart", policy.clone())));
         settings.extend(container.memory_limit_mib.map(|mib| ("memory", mib.to_string())));
         settings.extend(after.iter().map(|other| ("after", other.clone())));
-        // Agents boot the VM again if one container has a restart policy. That must not repeat the job of another.
-        let may_start = restart.is_some() || self.containers.iter().all(|other| other.restart.is_none());
-        settings.extend((may_start && self.started.contains(name)).then(|| ("started", "1".into())));
+        settings.extend((self.may_start(container) && self.started.contains(name)).then(|| ("started", "1".into())));
         Ok(settings)
+    }
+
+    /// Agents boot the VM again if one container has a restart policy. That must not repeat the job of another.
+    fn may_start(&self, container: &Container) -> bool {
+        container.restart.is_some() || self.containers.iter().all(|other| other.restart.is_none())
+    }
+
+    /// The containers that were started and not stopped, and that a boot does not start.
+    pub(crate) fn skipped_at_boot(&self) -> impl Iterator<Item = &Container> {
+        self.containers.iter().filter(|container| self.started.contains(&container.name) && !self.may_start(container))
+    }
+
+    /// Whether a container is meant to end, because another one waits for that.
+    pub(crate) fn is_job(&self, name: &str) -> bool {
+        self.containers.iter().flat_map(Container::dependencies).any(|dependency| dependency == ("completed", name))
     }
 
     pub(super) fn boot_pod(&self, vm: &VmSettings, root: Root, disk: &[u64]) -> anyhow::Result<LinuxBoot> {
