@@ -161,6 +161,21 @@ impl Primary {
         Self::with(ReplicaCommon::new(me, settings), State::Waiting)
     }
 
+    /// Stops waiting for the first backup. Returns the claim that lets the guest start, or `None` in any other state.
+    #[doc(hidden)]
+    pub fn start_alone(&mut self) -> Option<Action> {
+        if self.state != State::Waiting {
+            return None;
+        }
+        let (election, question) = match self.common.generation {
+            0 => Election::first(self.common.settings.only_after),
+            // It has won that for a backup which was then lost, and another host may have booted the VM since.
+            generation => Election::after(generation),
+        };
+        (self.state, self.common.settings.start_alone) = (State::Claiming(election), true);
+        Some(Action::Ask(question))
+    }
+
     /// A primary whose backup, if there is one, has executed every log entry.
     pub(super) fn with(common: ReplicaCommon, state: State) -> Self {
         let entries = common.entries;

@@ -7,7 +7,7 @@
 //! - a host never has more VMs than its capacity allows, nor two VMs that avoid each other;
 //! - an agent never selects a host that was just lost or has another kind of processor;
 //! - only one agent acts for a VM;
-//! - a VM is never booted again while a host still has its state;
+//! - a VM is never booted again while a host runs it, or a backup that the agents know of has its state;
 //! - a guest that has ended is booted again only after a crash, if its owner wants that, and after a pause;
 //! - new backups get the settings of the guest that runs, whatever was changed for its next boot;
 //! - a VM is not restored from its log while a host runs it whose outputs do not wait for the log.
@@ -109,19 +109,9 @@ fn run(seed: u64, injected_bug: InjectedBug) -> World {
     // In some runs, agents read the records rarely and act on data that is seconds old.
     let sees = if random.below(3) == 0 { 4 + random.below(20) } else { 30 + random.below(70) };
     for _ in 0..TROUBLE {
-        match random.below(60) {
-            0..3 => world.kill_host(random.pick::<String>(&hosts)),
-            3..10 => world.revive(random.pick::<String>(&hosts)),
-            10..12 => world.sleep(random.pick::<String>(&hosts)),
-            12..14 => world.kill_one(&mut random),
-            14 => world.wish(&mut random),
-            15 => world.boot_what_is_lost(),
-            16..19 => world.sleep_where_one_boots(),
-            19 => world.end_a_guest(&mut random),
-            20 => world.change_a_vm(&mut random),
-            _ => {}
-        }
+        world.disturb(&mut random, &hosts);
         world.turn(&mut random, sees);
+        world.one_agent_acts();
     }
     for host in &hosts {
         world.revive(host);

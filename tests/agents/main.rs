@@ -4,5 +4,6 @@
 mod agent_port;
 mod agent_simulator;
 mod agents;
+mod liveness;
 mod saving;
 mod switching;

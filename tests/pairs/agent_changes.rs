@@ -4,6 +4,7 @@
 use lockstep::cluster::view::View;
 use nix::sys::signal::Signal;
 use serde_json::Value;
+use support::eventually;
 use support::linux::busybox_image;
 
 use crate::agent_cluster::Cluster;
@@ -59,4 +60,32 @@ fn a_vm_that_waits_to_boot_boots_with_its_changes() {
     cluster.sees("another primary", |view| memory(view).filter(|mib| *mib == 40));
     cluster.agents.boot("beta", None, "--capacity 64").unwrap();
     cluster.protected("vm", None);
+}
+
+/// With checkpoints, a primary waits for its backup by pausing the guest.
+#[test]
+fn only_a_new_vm_waits_for_a_backup_that_no_host_can_be() {
+    let cluster = Cluster::of(&["alpha"], 64);
+    for vm in ["replay", "checkpoint"] {
+        let status = || cluster.agents.does(&format!("status {vm} --json")).ok();
+        let is = |states: &[&str]| {
+            states.contains(&serde_json::from_str::<Value>(&status()?).ok()?["guest"].as_str()?).then_some(())
+        };
+        let new = format!("protect {vm} --memory 32 --guest idle --protect {vm} --no-wait");
+        let said = String::from_utf8(cluster.agents.lockstep(&new).unwrap().stderr).unwrap();
+        assert!(said.contains("cluster token") && said.contains(&format!("protect {vm} --backups 0")), "{said}");
+        cluster.sees("its primary", |view| view.vms.get(vm)?.sides.first().map(drop));
+        if vm == "checkpoint" {
+            eventually("its pause", || is(&["paused"]));
+        }
+        cluster.does(&format!("protect {vm} --backups 0"));
+        eventually("its start", || is(&["running", "idle"]));
+
+        cluster.does(&format!("protect {vm} --backups 1 --no-wait"));
+        for command in ["restart", "update --memory 30"] {
+            let said = cluster.does(&format!("{command} {vm} --grace 0"));
+            assert!(said.contains("runs on alpha, unprotected: no host can be its backup"), "{said}");
+            eventually("its start", || is(&["running", "idle"]));
+        }
+    }
 }

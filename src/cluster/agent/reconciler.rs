@@ -10,6 +10,7 @@ use lockstep_replication::phase::Phase;
 use crate::records::placement::Placement;
 use crate::records::{Failure, GuestEnd, Host, Replica};
 use crate::scheduling::filter::{PlacementError, avoided};
+use crate::scheduling::scheduler::boots_alone;
 use crate::scheduling::times::{Times, boots};
 use crate::spec::Spec;
 use crate::state::{View, Vm};
@@ -227,6 +228,22 @@ pub fn reconcile(view: &View, me: &str, here: &Here, times: &Times) -> (Vec<Acti
         }
     }
     (actions, leaving)
+}
+
+/// The primary on host `me` that may be waiting for its first backup, and is to start its guest without one.
+#[doc(hidden)]
+pub fn waits_in_vain<'a>(vm: &'a Vm, me: &str) -> Option<&'a Replica> {
+    let (spec, placement) = (&vm.spec.as_ref()?.is, &vm.placement.as_ref()?.is);
+    // It will be replaced by one with the new settings.
+    let is_outdated = spec.next_boot.is_some() && placement.boot == Some(vm.generation());
+    let is_due = placement.primary.as_deref() == Some(me) && !placement.asked && placement.ended.is_none();
+    let may_wait = |replica: &&Replica| match replica.role {
+        Role::Waiting => replica.state == Phase::Waiting,
+        // With checkpoints or separate disks, it wins its generation at once, and keeps the guest paused.
+        Role::Unprotected => placement.boot.is_some_and(|after| replica.generation == after + 1),
+        Role::Primary | Role::Backup | Role::Retired => false,
+    };
+    sides_here(vm, me).find(may_wait).filter(|_| is_due && !is_outdated && boots_alone(vm))
 }
 
 /// The VMs that have a process on this host, with their memory in MiB. For its own host, the agent's data is newer than

@@ -1,4 +1,5 @@
-//! What a replica of an agent does at a signal. Only Ctrl-C stops its VM: the others come from a host that shuts down.
+//! What a replica of an agent does at a signal. Only Ctrl-C stops its VM, and SIGUSR2 ends the wait for its first backup.
+//! The others come from a host that shuts down.
 //!
 //! If a backup or a machine log has the VM, the replica ends as if it were killed. Otherwise the guest's memory is about
 //! to be lost, so its programs first get their stop signal and their time.
@@ -13,12 +14,15 @@ use lockstep_hypervisor::host::control::HostControl;
 use lockstep_hypervisor::process::{GRACE, Signals, expect_shutdown, leave};
 use lockstep_hypervisor::status::Role;
 use lockstep_hypervisor::stop;
-use tokio::signal::unix::SignalKind;
+use nix::sys::signal::Signal;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::local_system::shutdown::LOCK_VARIABLE;
 use crate::records::table::stop_timeouts;
 
+/// Tells a primary to start its guest without a backup. Replicas up to release 0.6 do not catch it.
+pub(super) const START_ALONE: Signal = Signal::SIGUSR2;
 /// The longest time that programs get.
 pub(super) const MAX_GRACE: Duration = Duration::from_secs(300);
 /// How often the VM's time is read. The arbiters may be gone when it is needed.
@@ -41,6 +45,16 @@ impl ManagedReplica {
         Some(all.get(&self.control.status().vm).map_or(GRACE, |ms| Duration::from_millis(*ms).min(MAX_GRACE)))
     }
 
+    async fn start_alone_at_signal(&self) {
+        match signal(SignalKind::from_raw(START_ALONE as i32)) {
+            Ok(mut signals) => {
+                signals.recv().await;
+                self.control.start_alone();
+            }
+            Err(error) => note!("cannot catch {START_ALONE}, so a wait for the first backup cannot be ended: {error}"),
+        }
+    }
+
     /// Acts on the first signal.
     pub async fn follow(self, mut signals: Signals) {
         let mut grace = GRACE;
@@ -52,7 +66,7 @@ impl ManagedReplica {
         };
         let kind = tokio::select! {
             kind = signals.next() => kind,
-            never = refresh => never,
+            (never, ()) = futures_util::future::join(refresh, self.start_alone_at_signal()) => never,
         };
         if kind == SignalKind::interrupt() {
             return self.control.request_stop();

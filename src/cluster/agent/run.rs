@@ -225,6 +225,10 @@ pub(super) struct Agent {
     alone: bool,
     /// The last view that the arbiters have given.
     last_view: Arc<View>,
+    /// The last records of the hosts that are down.
+    pub(super) absent_hosts: Vec<Host>,
+    /// The IDs of the processes that were told not to wait for a backup, by VM.
+    pub(super) started_alone: BTreeMap<String, u32>,
     /// `None`: the host does not shut down.
     stage: Option<Stage>,
 }
@@ -270,6 +274,8 @@ impl Agent {
             printed: BTreeMap::new(),
             alone: false,
             last_view: Arc::default(),
+            absent_hosts: Vec::new(),
+            started_alone: BTreeMap::new(),
             stage: None,
         }
     }
@@ -407,7 +413,8 @@ impl Agent {
             return;
         }
         let view = without_ended_replicas(view, self.me());
-        self.last_view = view.clone();
+        let last = std::mem::replace(&mut self.last_view, view.clone());
+        self.note_absent_hosts(&last, &view);
         for (vm, id) in view.vms.iter().filter_map(|(name, vm)| Some((name, vm.spec.as_ref()?.is.id?))) {
             if let Err(error) = self.processes.identify(vm, id) {
                 note!("cannot delete the files of an earlier VM `{vm}`: {error}");
@@ -458,6 +465,9 @@ impl Agent {
             }
         }
         self.act(&view).await;
+        if self.stage.is_none() {
+            self.end_vain_waits(&view).await;
+        }
     }
 
     /// Starts the host's storage node, if it is to have one and it does not run.
@@ -570,7 +580,7 @@ impl Agent {
     }
 
     /// Whether a majority confirms that the placement still has this version.
-    async fn confirmed(&self, vm: &str, version: i32) -> bool {
+    pub(super) async fn confirmed(&self, vm: &str, version: i32) -> bool {
         match self.writer.confirm(vm, version).await {
             Ok(Written::Done) => true,
             Ok(Written::Overtaken) => false,

@@ -7,12 +7,14 @@ use lockstep_transport::roster::{self, Kind};
 
 use super::plug;
 use super::process_table::Order;
-use super::reconciler::Origin;
+use super::reconciler::{Origin, waits_in_vain};
+use super::replica_signals::START_ALONE;
 use super::run::Agent;
 use crate::files::Directory;
 use crate::launch_settings::{Handover, Start};
 use crate::local_system::supervisor::is_own_program_installed;
 use crate::scheduling::processors::{boot_cpu, needs_any_cpu};
+use crate::scheduling::scheduler::boots_alone;
 use crate::spec::{Card, Guest, LinkKind, Spec};
 use crate::state::View;
 
@@ -30,10 +32,30 @@ impl Agent {
             Ok((order, launch)) => self.processes.start_with(order, launch).map_err(anyhow::Error::from),
             Err(error) => Err(error),
         };
-        if let Err(error) = started {
-            let text = format!("{error:#}");
-            note!("`{vm}`: {text}");
-            self.processes.failed((vm.into(), number, boot), text);
+        match started {
+            Ok(pid) if boots_alone(&view.vms[vm]) => _ = self.started_alone.insert(vm.into(), pid),
+            Ok(_) => _ = self.started_alone.remove(vm),
+            Err(error) => {
+                let text = format!("{error:#}");
+                note!("`{vm}`: {text}");
+                self.processes.failed((vm.into(), number, boot), text);
+            }
+        }
+    }
+
+    /// Tells each primary here whose first backup will not come to start its guest.
+    pub(super) async fn end_vain_waits(&mut self, view: &View) {
+        self.started_alone.retain(|vm, _| view.vms.contains_key(vm));
+        for (name, vm) in &view.vms {
+            let Some((primary, placement)) = waits_in_vain(vm, self.me()).zip(vm.placement.as_ref()) else { continue };
+            if self.started_alone.get(name) != Some(&primary.process.pid)
+                && primary.process.catches(START_ALONE)
+                && self.confirmed(name, placement.version).await
+            {
+                note!("`{name}` (placement {}): its guest does not wait for a backup", placement.is.number);
+                primary.process.signal(START_ALONE);
+                self.started_alone.insert(name.clone(), primary.process.pid);
+            }
         }
     }
 
@@ -81,16 +103,15 @@ impl Agent {
             add(&["--mixed-hosts"]);
         }
         let start = match origin {
-            Origin::Boot { after } => {
-                // A VM that has outlived all other hosts does not wait for a backup.
-                if spec.backups == 0 || (*after > 0 && self.roster_host_count() == Some(1)) {
+            Origin::Boot { .. } => {
+                if boots_alone(&view.vms[vm]) {
                     add(&["--start-alone"]);
                 }
                 if needs_any_cpu(view, vm, spec, host) || is_own_program && self.all_can_run_portable(view, spec).await
                 {
                     add(&["--any-cpu"]);
                 }
-                Start::Boot { shared: boot_cpu(view, vm, spec, host) }
+                Start::Boot { shared: boot_cpu(&self.with_absent_hosts(view), vm, spec, host) }
             }
             Origin::Primary { .. } => Start::Backup,
             Origin::Log { .. } => {

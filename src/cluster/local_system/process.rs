@@ -4,6 +4,7 @@
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
+use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 
 /// A process.
@@ -46,9 +47,21 @@ impl Process {
 
     /// Sends it SIGTERM, if it still runs here.
     pub(crate) fn terminate(&self) {
+        self.signal(Signal::SIGTERM);
+    }
+
+    /// Whether it has a handler for a signal.
+    pub(crate) fn catches(&self, signal: Signal) -> bool {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
+        let caught = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigCgt:")?.trim(), 16).ok());
+        caught.is_some_and(|mask| (mask >> (signal as i32 - 1)) & 1 == 1)
+    }
+
+    /// Sends it a signal, if it still runs here.
+    pub(crate) fn signal(&self, signal: Signal) {
         if self.runs_here() {
             // It may have ended at this moment.
-            let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(self.pid as i32), nix::sys::signal::SIGTERM);
+            let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(self.pid as i32), signal);
         }
     }
 
@@ -90,6 +103,7 @@ mod tests {
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let process = Process { pid: child.id(), started: started(child.id()).unwrap(), ..Process::this(1) };
         assert!(!process.is_gone() && process.runs_here());
+        assert!(Process::this(1).catches(Signal::SIGSEGV) && !process.catches(Signal::SIGUSR2));
         let before_a_boot = Process { place: "another boot".into(), ..process.clone() };
         assert!(!before_a_boot.is_gone() && !before_a_boot.runs_here());
         child.kill().unwrap();

@@ -16,8 +16,10 @@ use tokio::time::{Instant, timeout};
 use crate::records::Replica;
 use crate::records::placement::Placement;
 use crate::scheduling::advice::{advice, boot_command};
+use crate::scheduling::filter::{Fitting, PlacementError, Wanted};
 use crate::scheduling::lan;
-use crate::scheduling::times::boots;
+use crate::scheduling::scheduler::boots_alone;
+use crate::scheduling::times::{Times, boots};
 use crate::spec::Spec;
 use crate::state::addresses;
 use crate::state::replica_status::REPLICA_PATIENCE;
@@ -47,7 +49,7 @@ pub struct Managed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Until {
-    /// The VM runs, with the specified number of backups.
+    /// The VM runs, with the specified number of backups. After a reboot it may have none, if no host can be one.
     AsSpecified,
     /// The VM runs on the hosts that the user wants.
     Moved,
@@ -210,7 +212,8 @@ impl Managed {
                         let what = format!("`{name}` cannot get its address: {why}");
                         return Err(NotStarted { what, advice: "It boots as soon as it can".into() }.into());
                     }
-                    let has_arrived = arrived(vm, before, name, until, has_run)?;
+                    let has_arrived = arrived(vm, before, name, until, has_run)?
+                        || (boots && until == Until::AsSpecified && stays_alone(&seen.view, name, vm));
                     running_since = vm.runner().map(|_| running_since.unwrap_or_else(Instant::now));
                     if let Some((runner, since)) = vm.runner().zip(running_since).filter(|_| !has_run) {
                         has_run = since.elapsed() >= STARTED_AFTER && guest_runs(runner).await;
@@ -263,6 +266,16 @@ async fn has_ended(runner: &Replica) -> bool {
 async fn guest_runs(runner: &Replica) -> bool {
     let status = request::status(&runner.control, REPLICA_PATIENCE).await;
     status.is_ok_and(|status| !matches!(status.guest, GuestState::Ended(_)))
+}
+
+/// Whether a VM runs without a backup, and the agents have no host to try for one.
+fn stays_alone(view: &View, name: &str, vm: &Vm) -> bool {
+    let (Some(runner), Some(spec), Some(placement)) = (vm.runner(), &vm.spec, &vm.placement) else { return false };
+    let wanted = Wanted { vm: name, spec: &spec.is, other: Some(&runner.host) };
+    let is_tried_again =
+        |(host, why): &(String, _)| matches!(why, PlacementError::Out { .. }) && placement.is.out(host).is_some();
+    let choice = Fitting { view, times: &Times::default() }.choose(&wanted, None);
+    boots_alone(vm) && choice.is_err_and(|reasons| !reasons.0.iter().any(is_tried_again))
 }
 
 /// Whether the wanted state is reached. An error means that it cannot be reached any more. `has_run`: a guest was seen
@@ -331,7 +344,6 @@ fn arrived(vm: &Vm, before: &Vm, name: &str, until: Until, has_run: bool) -> any
 fn describe(view: &View, name: &str, vm: &Vm) -> String {
     let placement = vm.placement.as_ref().map(|placement| &placement.is);
     let part = |part: Option<&String>| part.map_or("nobody", String::as_str).to_owned();
-    let backup = || part(placement.and_then(|placement| placement.backup.as_ref()));
     let text = match (vm.runner(), vm.condition()) {
         (Some(replica), Condition::Protected) => {
             format!("runs on {}, protected by {}", replica.host, part(replica.peer.as_ref()))
@@ -347,12 +359,15 @@ fn describe(view: &View, name: &str, vm: &Vm) -> String {
             Some(backup) => format!("runs on {}, unprotected; a backup starts on {backup}", replica.host),
             None => format!("runs on {}, unprotected", replica.host),
         },
-        (None, _) if boots(vm) && vm.spec.as_ref().is_some_and(|spec| spec.is.backups == 0) => {
+        (None, _) if boots(vm) && boots_alone(vm) => {
             format!("starts on {}", part(placement.and_then(|placement| placement.primary.as_ref())))
         }
         (None, _) if boots(vm) => {
             let on = placement.and_then(|placement| placement.primary.as_ref());
-            format!("waits on {} for its backup on {}", part(on), backup())
+            match placement.and_then(|placement| placement.backup.as_ref()) {
+                Some(backup) => format!("waits on {} for its backup on {backup}", part(on)),
+                None => format!("waits on {}", part(on)),
+            }
         }
         (None, Condition::Waiting) => "no host runs it at the moment".into(),
         (None, _) => match placement.and_then(|placement| placement.primary.as_ref()) {

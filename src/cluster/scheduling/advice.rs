@@ -7,9 +7,10 @@ use lockstep_hypervisor::status::Role;
 use lockstep_replication::ReleaseOn;
 
 use super::filter::{Fitting, Wanted};
+use super::scheduler::boots_alone;
 use super::times::{Times, boots, restart_pause_ns};
 use crate::records::Host;
-use crate::records::placement::Why;
+use crate::records::placement::{Placement, Why};
 use crate::spec::Spec;
 use crate::state::{View, Vm};
 
@@ -26,6 +27,16 @@ pub(crate) fn boot_command(name: &str, spec: &Spec) -> String {
         Some((project, service)) => format!("lockstep compose -p {project} start {service}{others}"),
         None => format!("lockstep protect {name} --boot-anew"),
     }
+}
+
+/// What ends the wait of a new VM for its first backup.
+pub(crate) fn remedies_for_first_backup(name: &str, spec: &Spec) -> String {
+    let program = spec.guest.as_ref().and_then(|guest| guest.program().ok()).unwrap_or_default();
+    let step = match program.service {
+        Some(_) => "put `x-lockstep: {backups: 0}` into its Compose file, and repeat the command".into(),
+        None => format!("lockstep protect {name} --backups 0"),
+    };
+    format!("Start or add another host (lockstep cluster token), or run it unprotected: {step}")
 }
 
 /// The message about a VM; `None` if there is nothing to report.
@@ -67,14 +78,14 @@ pub(crate) fn advice_with(view: &View, times: &Times, name: &str) -> Option<Stri
         return is_not_running(vm, &fitting, &Wanted { vm: name, spec, other: None }, &anew);
     };
     let placement = placement?;
-    if let Some(wish) = &placement.wish {
-        return Some(format!("on its way to {}", list(std::iter::once(&wish.primary).chain(&wish.backup))));
-    }
     if runner.role == Role::Unprotected && spec.backups > 0 && placement.backup.is_none() {
         let wanted = Wanted { vm: name, spec, other: Some(&runner.host) };
         if let Err(reasons) = fitting.choose(&wanted, None) {
             return Some(format!("no host can be its backup: {reasons}"));
         }
+    }
+    if let Some(wish) = &placement.wish {
+        return Some(format!("on its way to {}", list(std::iter::once(&wish.primary).chain(&wish.backup))));
     }
     placement.note.clone().or_else(|| unreachable(view, name)).or_else(|| pending(spec))
 }
@@ -96,13 +107,20 @@ fn pending(spec: &Spec) -> Option<String> {
     spec.next_boot.as_ref().map(|_| format!("its next boot changes the {}", spec.pending_changes().join(", ")))
 }
 
+/// Which hosts to start after a restore has failed. `None`: there are none.
+fn hosts_for_restore(view: &View, placement: &Placement) -> Option<String> {
+    let lost = placement.out.iter().filter(|out| out.why == Why::Lost && view.agent(&out.host).is_none());
+    lost.map(|out| format!("{} ({})", out.host, out.text)).reduce(|all, host| format!("{all} or {host}"))
+}
+
 fn is_not_running(vm: &Vm, fitting: &Fitting, wanted: &Wanted, anew: &str) -> Option<String> {
     let placement = vm.placement.as_ref().map(|placement| &placement.is);
     let held = vm.register.as_ref().map_or(0, |claim| claim.generation);
     let booting = boots(vm);
+    let is_silent = |host: &&String| fitting.view.agent(host).is_none();
     if let Some(placement) = placement.filter(|placement| placement.boot == Some(held) && placement.asked) {
         let hosts = placement.hosts().chain(placement.out.iter().map(|out| &out.host));
-        let silent = list(hosts.filter(|host| fitting.view.hosts.get(*host).is_none_or(|host| host.record.is_none())));
+        let silent = list(hosts.filter(is_silent));
         return (!silent.is_empty()).then(|| {
             format!("it boots with its new settings when {silent} are back. Only if they do not boot it: {anew}")
         });
@@ -110,35 +128,48 @@ fn is_not_running(vm: &Vm, fitting: &Fitting, wanted: &Wanted, anew: &str) -> Op
     if booting || placement.map_or(held == 0, |placement| placement.boot == Some(held)) {
         let backup = placement.and_then(|placement| placement.backup.as_ref());
         let primary = placement.and_then(|placement| placement.primary.as_deref());
-        if primary.is_some() && (backup.is_some() || wanted.spec.backups == 0) {
+        if primary.is_some() && (backup.is_some() || boots_alone(vm)) {
             return None;
         }
         let reasons = fitting.choose(&Wanted { other: primary, ..*wanted }, None).err()?;
-        let what = if primary.is_some() { "be its first backup, for which it waits" } else { "boot it" };
-        return Some(format!("no host can {what}: {reasons}"));
+        if primary.is_none() {
+            return Some(format!("no host can boot it: {reasons}"));
+        }
+        let remedies = remedies_for_first_backup(wanted.vm, wanted.spec);
+        return Some(format!("no host can be its first backup, for which it waits: {reasons}. {remedies}"));
     }
     let failed =
         placement.filter(|it| it.restore.is_some()).and_then(|it| it.out.iter().rfind(|out| out.why == Why::Failed));
     let failure = failed.map(|out| format!("; {} has failed: {}", out.host, out.text)).unwrap_or_default();
+    let cure = failed.and(placement).and_then(|placement| hosts_for_restore(fitting.view, placement));
+    let cure = cure.map(|hosts| format!("; start {hosts}")).unwrap_or_default();
     let asking = vm.sides.iter().filter(|replica| replica.role == Role::Waiting);
     let asking: Vec<&String> = asking.map(|replica| &replica.host).collect();
     if !asking.is_empty() && placement.is_some_and(|placement| placement.restore.is_some()) {
-        return Some(format!("{} restores it from its log{failure}", list(asking)));
+        return Some(format!("{} restores it from its log{cure}{failure}", list(asking)));
     }
     if !asking.is_empty() {
         return Some(format!("{} has its state, and waits for the arbiter's answer", list(asking)));
     }
     let holder = vm.register.iter().map(|claim| &claim.host_name);
-    let hosts = list(placement.into_iter().flat_map(|placement| placement.hosts()).chain(holder));
+    let hosts = Vec::from_iter(placement.into_iter().flat_map(|placement| placement.hosts()).chain(holder));
+    let (name, silent, hosts) = (wanted.vm, list(hosts.iter().copied().filter(is_silent)), list(hosts));
+    let restore = placement.and_then(|placement| placement.restore);
+    if placement.is_some_and(|placement| placement.asked) && !silent.is_empty() {
+        let has_log = wanted.spec.log.is_some() && restore != Some(held);
+        let step = if has_log { format!("restore {name} --replace") } else { format!("restart {name}") };
+        return Some(format!("lost; start {silent}, which may still run it. Only if it runs nowhere: lockstep {step}"));
+    }
     if let Some(log) = &wanted.spec.log {
+        // After an attempt, the register and the placement name the host that has made it.
+        let lost =
+            if restore.is_some() { "lost with its hosts".into() } else { format!("lost with its hosts ({hosts})") };
         return Some(match fitting.choose(wanted, None) {
-            Err(reasons) => {
-                format!("lost with its hosts ({hosts}), and no host can restore it from its log: {reasons}")
-            }
-            Ok(_) if log.release_on == ReleaseOn::Backup => {
+            Err(reasons) => format!("{lost}{cure}; no host can restore it from its log: {reasons}"),
+            Ok(_) if log.release_on == ReleaseOn::Backup && restore.is_none() => {
                 format!("lost; it is restored from its log when {hosts} are back and none of them runs it")
             }
-            Ok(_) => format!("lost with its hosts ({hosts}); another one restores it from its log{failure}"),
+            Ok(_) => format!("{lost}{cure}; another one restores it from its log{failure}"),
         });
     }
     if wanted.spec.at_next_boot().guest.is_none() {

@@ -71,6 +71,13 @@ pub fn responsible<'a>(view: &'a View, vm: &Vm) -> Option<&'a str> {
     runs.or_else(|| view.hosts.keys().find(has_agent)).map(String::as_str)
 }
 
+/// Whether a VM's guest starts without a backup. Only a new VM waits for one that no host can be: nobody depends on it yet.
+#[doc(hidden)]
+pub fn boots_alone(vm: &Vm) -> bool {
+    let Some((spec, placement)) = vm.spec.as_ref().zip(vm.placement.as_ref()) else { return false };
+    spec.is.backups == 0 || (placement.is.boot > Some(0) && placement.is.backup.is_none())
+}
+
 /// The actions of the agent of host `me`: at most one for each VM. Further ones follow from the result.
 pub fn decide(view: &View, me: &str, times: &Times) -> Vec<Act> {
     // A copy, so that the choice for each VM takes the new placements of earlier ones into account.
@@ -154,7 +161,7 @@ impl<'a> Case<'a> {
     }
 
     fn agent(&self, host: &str) -> Option<&'a Host> {
-        self.fitting.view.hosts.get(host)?.record.as_ref()
+        self.fitting.view.agent(host)
     }
 
     /// Decides for a VM that `replica` runs. Returns `replica` if it is to hand the VM over to its backup now.
@@ -385,6 +392,10 @@ impl<'a> Case<'a> {
             return;
         }
         if let Some(GuestEnd { text, crashed, exited, .. }) = self.its_end() {
+            // A restore has found no log to continue. `lockstep stop` would have recorded the end of such a VM.
+            if self.before.restore == Some(held) && !crashed && !exited && self.spec.restarts() {
+                return self.it_is_lost_without_log(held);
+            }
             (self.next.ended, self.next.wish, self.next.leaving) = (Some(text), None, None);
             self.next.crashes = if crashed { self.before.crashes.saturating_add(1) } else { 0 };
             self.next.exits = if exited { self.before.exits.saturating_add(1) } else { 0 };
@@ -408,7 +419,7 @@ impl<'a> Case<'a> {
     /// still boot the old one. If one is faster, the change waits for the boot after that.
     fn it_is_corrected(&mut self, held: u64) {
         self.next.boot_error = None;
-        if self.none_has_it(None) {
+        if self.none_has_it(self.before.out.iter().map(|out| out.host.clone()).collect()) {
             self.boot_anew(held);
         }
     }
@@ -442,21 +453,29 @@ impl<'a> Case<'a> {
             if is_lost {
                 self.it_is_to_be_restored(held);
             }
-        } else if self.spec.restarts() && self.nobody_has_it() {
-            self.next.lost = Some(held);
-            if self.spec.next_boot.is_some() {
-                return self.boot_anew(held);
-            }
-            // Its processes may die whenever the guest starts.
-            if !self.fitting.times.may_restart(self.name, &self.before) {
-                return;
-            }
-            self.next.crashes = self.before.crashes.saturating_add(1);
-            self.next.restarts = self.before.restarts.saturating_add(1);
-            (self.next.boot, self.next.primary, self.next.backup) = (Some(held), None, None);
-            (self.next.protected, self.next.leaving) = (false, None);
-            self.it_is_to_boot(false);
+        } else if self.spec.restarts() {
+            self.it_is_lost_without_log(held);
         }
+    }
+
+    /// Boots a VM with a restart policy again, when it is certain that no host runs it.
+    fn it_is_lost_without_log(&mut self, held: u64) {
+        if !self.nobody_has_it() {
+            return;
+        }
+        self.next.lost = Some(held);
+        if self.spec.next_boot.is_some() {
+            return self.boot_anew(held);
+        }
+        // Its processes may die whenever the guest starts.
+        if !self.fitting.times.may_restart(self.name, &self.before) {
+            return;
+        }
+        self.next.crashes = self.before.crashes.saturating_add(1);
+        self.next.restarts = self.before.restarts.saturating_add(1);
+        (self.next.boot, self.next.primary, self.next.backup) = (Some(held), None, None);
+        (self.next.protected, self.next.leaving, self.next.restore) = (false, None, None);
+        self.it_is_to_boot(false);
     }
 
     /// Chooses the host that restores the VM from its log, after all its hosts were lost.
@@ -468,8 +487,9 @@ impl<'a> Case<'a> {
             if let Some((text, host)) = restorer.and_then(|host| Some((self.failure(&host)?, host))) {
                 self.leave_out(&host, Why::Failed, text);
             }
+            self.note_lost_holder();
             (self.next.primary, self.next.backup) = (None, None);
-            (self.next.protected, self.next.leaving, self.next.asked) = (false, None, false);
+            (self.next.protected, self.next.leaving) = (false, None);
             self.give_up_wish("all its hosts were lost".into());
         } else if let Some(primary) = self.next.primary.clone()
             && let Some((why, trouble)) = self.trouble(&primary, true)
@@ -477,10 +497,22 @@ impl<'a> Case<'a> {
             self.leave_out(&primary, why, trouble);
             self.next.primary = None;
         }
-        (self.next.restore, self.next.lost) = (Some(held), Some(held));
+        (self.next.restore, self.next.lost, self.next.asked) = (Some(held), Some(held), false);
         if self.next.primary.is_none() {
             let question = Wanted { vm: self.name, spec: self.spec, other: None };
             self.next.primary = self.choose(&question, None);
+        }
+    }
+
+    /// The log may need the processor of the host that has written it, and each restore replaces that in the register.
+    fn note_lost_holder(&mut self) {
+        let (view, is_first) = (self.fitting.view, self.before.restore.is_none());
+        if is_first {
+            self.next.out.retain(|out| view.agent(&out.host).is_some());
+        }
+        if let Some(claim) = self.vm.register.as_ref().filter(|claim| view.agent(&claim.host_name).is_none()) {
+            let text = if is_first { "it ran the VM and was lost" } else { "it was lost during a restore" };
+            self.leave_out(&claim.host_name, Why::Lost, text.into());
         }
     }
 
@@ -536,23 +568,25 @@ impl<'a> Case<'a> {
         Some(GuestEnd { crashed, exited, ..(*ends.first()?).clone() })
     }
 
-    /// Whether no host has a process of the VM. First asks all hosts that may have one. All of them must answer.
+    /// Whether no host can continue the guest. A silent one that the placement has given up is not awaited: it would have
+    /// to win the next generation, like the boot or the restore, and only one of them can.
     fn nobody_has_it(&mut self) -> bool {
-        self.none_has_it(self.vm.register.as_ref().map(|claim| &claim.host_name))
+        let is_heard = |host: &&String| self.agent(host).is_some() || side_on(self.vm, host).is_some();
+        let out = self.before.out.iter().map(|out| &out.host).filter(is_heard);
+        let others = out.chain(self.vm.register.as_ref().map(|claim| &claim.host_name)).cloned().collect();
+        self.none_has_it(others)
     }
 
-    /// The same for the hosts that the placement has or had, and `holder`.
-    fn none_has_it(&mut self, holder: Option<&String>) -> bool {
+    /// Whether neither the placement's hosts nor `others` have a process of the VM. First asks them. All must answer.
+    fn none_has_it(&mut self, others: Vec<String>) -> bool {
         if !self.before.asked {
             self.next.asked = true;
             return false;
         }
-        let out = self.before.out.iter().map(|out| &out.host);
-        let involved: BTreeSet<&String> = self.before.hosts().chain(holder).chain(out).collect();
         let without = |host: &String| {
             let answer = self.agent(host).and_then(|agent| agent.without.get(self.name));
             answer == Some(&self.before.number) && side_on(self.vm, host).is_none()
         };
-        involved.into_iter().all(without)
+        self.before.hosts().chain(&others).all(without)
     }
 }

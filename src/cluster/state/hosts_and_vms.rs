@@ -106,6 +106,16 @@ impl Vm {
         self.has_ended() && both.is_some_and(|(spec, placement)| !spec.is.restarts_after(&placement.is))
     }
 
+    /// Whether the agents are about to boot it.
+    pub(crate) fn is_to_boot(&self) -> bool {
+        let Some(spec) = &self.spec else { return false };
+        self.placement.as_ref().map(|placement| &placement.is).map_or(self.generation() == 0, |it| {
+            // A primary that has lost its first backup has used the permission up.
+            let waits = self.sides.iter().any(|replica| matches!(replica.state, Phase::Waiting | Phase::Preparing));
+            spec.is.restarts_after(it) || (it.ended.is_none() && (waits || it.boot == Some(self.generation())))
+        })
+    }
+
     /// Whether it was lost with all its replicas, and has neither a log nor a restart policy to bring it back.
     pub(crate) fn is_lost_for_good(&self) -> bool {
         let Some((spec, placement)) = self.spec.as_ref().zip(self.placement.as_ref()) else { return false };
@@ -178,6 +188,11 @@ fn runs(replica: &Replica) -> bool {
 }
 
 impl View {
+    /// The record of a host's agent, if that runs.
+    pub(crate) fn agent(&self, host: &str) -> Option<&Host> {
+        self.hosts.get(host)?.record.as_ref()
+    }
+
     /// Reads the view in the state that this session's server knows.
     pub async fn read(sessions: &Sessions, session: &Session) -> Result<View, ClusterError> {
         Ok(View::of(&Tree::read(sessions, session).await?, &Paths::below(sessions.root())))

@@ -141,6 +141,7 @@ pub struct HostControl {
     has_reported_loss: AtomicBool,
     has_lost_writes: AtomicBool,
     is_shutting_down: AtomicBool,
+    starts_alone: AtomicBool,
     keeper: OnceLock<Arc<Keeper>>,
     snapshot_after: OnceLock<Duration>,
     snapshot_status: Mutex<Option<SnapshotStatus>>,
@@ -176,6 +177,7 @@ impl HostControl {
             has_reported_loss: AtomicBool::new(false),
             has_lost_writes: AtomicBool::new(false),
             is_shutting_down: AtomicBool::new(false),
+            starts_alone: AtomicBool::new(false),
             keeper: OnceLock::new(),
             snapshot_after: OnceLock::new(),
             snapshot_status: Mutex::new(None),
@@ -412,6 +414,16 @@ impl HostControl {
 
     pub(super) fn is_shutting_down(&self) -> bool {
         self.is_shutting_down.load(SeqCst)
+    }
+
+    /// Lets a guest that waits for its first backup start without one.
+    #[doc(hidden)]
+    pub fn start_alone(&self) {
+        self.starts_alone.store(true, SeqCst);
+    }
+
+    pub(super) fn starts_alone(&self) -> bool {
+        self.starts_alone.load(SeqCst)
     }
 
     /// Passes the operation to the driver.

@@ -216,8 +216,8 @@ fn loss(host: &HostState) -> Option<ExitReport> {
     let in_cluster = || host.control.settings().has_mixed_hosts.then(|| "the cluster may have several kinds".into());
     if let Some(difference) = possible_cause(&guest.boot).or_else(in_cluster) {
         return Some(ExitReport::failure(format!(
-            "its log has diverged at entry {}, and may need the processor that wrote it ({difference}). To boot it from \
-             its volumes instead: lockstep protect {} --boot-anew",
+            "its log has diverged at entry {}, and may need the processor that wrote it ({difference}). Only if that is \
+             gone for good, boot it from its volumes instead: lockstep protect {} --boot-anew",
             divergence.entry,
             host.me.vm()
         )));

@@ -451,7 +451,11 @@ impl RoleDriver for Driver<'_> {
         {
             source.acknowledged(self.protocol.acked());
         }
-        if self.role.starts_paused && self.protocol.phase() == Phase::Protected {
+        let starts_alone = self.host.control.starts_alone();
+        if starts_alone && let Some(claim) = self.protocol.start_alone() {
+            self.perform(claim)?;
+        }
+        if self.role.starts_paused && (starts_alone || self.protocol.phase() == Phase::Protected) {
             self.role.starts_paused = false;
             self.role.recording.events.control(Control::Resume);
         }

@@ -350,6 +350,23 @@ fn started_alone_it_claims_and_runs_and_a_backup_that_is_early_comes_again() {
 }
 
 #[test]
+fn a_primary_that_stops_waiting_wins_a_new_generation_before_its_guest_starts() {
+    let hello = Input::Received(message_hello(Role::Backup, 0));
+    let lost_backup = vec![Input::Connected, hello, Input::Arbiter(Answer::Won), Input::Disconnected];
+    for (before, held) in [(Vec::new(), 4), (lost_backup, 5)] {
+        let mut primary = Primary::new(identity(1, "alpha"), Settings { only_after: Some(4), ..Settings::default() });
+        for input in [Input::Start].into_iter().chain(before) {
+            on(&mut primary, 0, input);
+        }
+        let claim = Question::Claim { expected: Some(held), generation: held + 1, shared_with: None };
+        assert_eq!([primary.start_alone(), primary.start_alone()], [Some(Ask(claim)), None]);
+        let won = on(&mut primary, 0, Input::Arbiter(Answer::Won));
+        assert_eq!(won, [StartGuest, FOREVER, Release { below: u64::MAX }]);
+    }
+    assert_eq!(protected().start_alone(), None);
+}
+
+#[test]
 fn a_backup_that_does_not_fit_is_told_why() {
     let other = |change: fn(&mut Hello)| {
         let mut hello = hello(Role::Backup);

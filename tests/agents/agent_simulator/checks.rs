@@ -7,6 +7,7 @@ use lockstep::agent::scheduler::{Act, Place, decide};
 use lockstep::agent::times::{Times, restart_pause_ns};
 use lockstep::cluster::placement::Why;
 use lockstep::cluster::view::{Condition, View, Vm};
+use lockstep::replication::ReleaseOn;
 
 use super::world::{Machine, Part, ROUND_NS, World};
 
@@ -70,9 +71,15 @@ impl World {
             let pause_ns = (self.round - round) * ROUND_NS;
             assert!(place.spec.is_some() || pause_ns >= restart_pause_ns(before.crashes), "no pause: {place:?}");
         } else if before.boot != placement.boot && placement.boot.is_some_and(|after| after > 0) {
-            let holder = machine.procs.iter().find(|proc| {
-                proc.dead.is_none() && matches!(proc.part, Part::Live(_) | Part::Following(_) | Part::Joining(_))
-            });
+            let after = placement.boot.unwrap();
+            let is_fenced = spec.log.as_ref().is_some_and(|log| log.release_on != ReleaseOn::Backup);
+            // A backup may have joined after the agents had given it up. If it is silent, the register alone stops it.
+            let is_awaited =
+                |host: &String| before.names(host) || before.out(host).is_none() || saw.hosts.contains_key(host);
+            let holder = machine
+                .procs
+                .iter()
+                .find(|it| (it.has_guest(after) && is_awaited(&it.host)) || (it.may_answer(after) && !is_fenced));
             assert!(holder.is_none(), "booted anew while {holder:?} has it");
             assert!(spec.restart);
         }
@@ -100,8 +107,11 @@ impl World {
                 .collect();
             fits(host, node.record.capacity_mib, &here);
         }
+    }
+
+    /// Checks that of all agents with the same records, only one acts for a VM.
+    pub fn one_agent_acts(&self) {
         let view = self.view();
-        // Of all agents with the same records, only one acts for a VM.
         let mut acts: BTreeMap<String, Vec<&String>> = BTreeMap::new();
         let mut times = Times::default();
         times.look(self.round * ROUND_NS, &view);
@@ -119,28 +129,30 @@ impl World {
         }
     }
 
-    /// Whether every VM is protected, as far as the available hosts allow.
+    /// Whether a VM runs, and is protected as far as the available hosts allow.
+    pub(super) fn runs_as_specified(&self, name: &str, vm: &Vm) -> Result<(), String> {
+        let has_backup = vm.spec.as_ref().unwrap().is.backups > 0 && self.has_pair();
+        if vm.condition() != if has_backup { Condition::Protected } else { Condition::Unprotected } {
+            return Err(format!("{name} is {}: {vm:?}", vm.condition()));
+        }
+        let placement = &vm.placement.as_ref().unwrap().is;
+        if (placement.wish.is_some() && self.has_pair()) || placement.leaving.is_some() {
+            return Err(format!("{name} is on its way: {placement:?}"));
+        }
+        let runner = vm.runner().unwrap();
+        if placement.primary.as_ref() != Some(&runner.host) || (has_backup && placement.backup != runner.peer) {
+            return Err(format!("{name} is not where it is placed: {vm:?}"));
+        }
+        if vm.sides.len() != 1 + usize::from(has_backup) {
+            return Err(format!("{name} has sides too many: {:?}", vm.sides));
+        }
+        Ok(())
+    }
+
+    /// Whether all VMs do, and no host is overbooked.
     pub fn is_settled(&self) -> Result<(), String> {
         let view = self.view();
-        for (name, vm) in &view.vms {
-            let spec = &vm.spec.as_ref().unwrap().is;
-            let wanted = if spec.backups == 0 { Condition::Unprotected } else { Condition::Protected };
-            if vm.condition() != wanted {
-                return Err(format!("{name} is {}: {vm:?}", vm.condition()));
-            }
-            let placement = &vm.placement.as_ref().unwrap().is;
-            if placement.wish.is_some() || placement.leaving.is_some() {
-                return Err(format!("{name} is on its way: {placement:?}"));
-            }
-            let runner = vm.runner().unwrap();
-            if placement.primary.as_ref() != Some(&runner.host) || (spec.backups > 0 && placement.backup != runner.peer)
-            {
-                return Err(format!("{name} is not where it is placed: {vm:?}"));
-            }
-            if vm.sides.len() != 1 + spec.backups as usize {
-                return Err(format!("{name} has sides too many: {:?}", vm.sides));
-            }
-        }
+        view.vms.iter().try_for_each(|(name, vm)| self.runs_as_specified(name, vm))?;
         for host in self.nodes.keys() {
             let sum: u64 = on_host(&view, host).values().sum();
             if sum > self.nodes[host].record.capacity_mib {

@@ -11,6 +11,22 @@ use support::Random;
 use super::world::{Part, Proc, World};
 
 impl World {
+    /// Perhaps one event. Only these `hosts` die, are stopped or return.
+    pub fn disturb(&mut self, random: &mut Random, hosts: &[String]) {
+        match random.below(60) {
+            0..3 => self.kill_host(random.pick::<String>(hosts)),
+            3..10 => self.revive(random.pick::<String>(hosts)),
+            10..12 => self.sleep(random.pick::<String>(hosts)),
+            12..14 => self.kill_one(random),
+            14 => self.wish(random),
+            15 => self.boot_what_is_lost(),
+            16..19 => self.sleep_where_one_boots(),
+            19 => self.end_a_guest(random),
+            20 => self.change_a_vm(random),
+            _ => {}
+        }
+    }
+
     /// A host dies with all its processes.
     pub fn kill_host(&mut self, host: &str) {
         let round = self.round;
@@ -99,7 +115,7 @@ impl World {
         }
         let machine = self.machines.get_mut(name).unwrap();
         machine.procs.retain(|proc| !has_it(proc));
-        machine.end = Some((self.round, crashed));
+        (machine.end, machine.has_guest) = (Some((self.round, crashed)), false);
         let text = "the guest ended".to_owned();
         let state = if crashed { State::Crashed { text } } else { State::Ended { guest: true, text } };
         replicas.iter().for_each(|proc| self.ended_as(name, proc, state.clone()));
@@ -122,12 +138,9 @@ impl World {
             let machine = self.machines.get_mut(&name).unwrap();
             let held = machine.register.as_ref().map_or(0, |claim| claim.generation);
             let placement = machine.vm.placement.as_mut();
-            // An attempt to restore it has found that it has ended, but not how.
-            let is_unexplained =
-                placement.as_ref().is_some_and(|placement| placement.is.restore.is_some() && placement.is.crashes == 0);
             let spec = &machine.vm.spec.as_ref().unwrap().is;
             let by_agents = match placement.as_ref().filter(|placement| placement.is.ended.is_some()) {
-                Some(_) => spec.restart && machine.end.is_some_and(|(_, crashed)| crashed) && !is_unexplained,
+                Some(_) => spec.restart && machine.end.is_some_and(|(_, crashed)| crashed),
                 None => spec.restart || spec.log.is_some(),
             };
             if held == 0 || machine.procs.iter().any(has_it) || by_agents {

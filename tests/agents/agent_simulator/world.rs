@@ -2,7 +2,7 @@
 //! rounds of 100 ms.
 //!
 //! Hosts die, return without processes, are stopped and resume. Agents get the records late. If two agents write at
-//! once, one is refused.
+//! once, one is refused. Without a majority of the arbiters, nothing is decided.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,10 +25,13 @@ pub const ROUND_NS: u64 = 100_000_000;
 /// How many rounds the record of a dead process remains.
 const SESSION_ROUNDS: u64 = 10;
 
+/// The name of a machine that has only an arbiter.
+pub const WITNESS: &str = "witness";
+
 /// The state of a VM process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Part {
-    /// It waits for a backup before it boots the guest. The number is the previous generation.
+    /// It waits for a backup before it boots the guest. The number is the generation that it expects in the register.
     Waiting(u64),
     /// It restores the machine from its log. The number is the previous generation.
     Restoring(u64),
@@ -50,10 +53,24 @@ pub(super) struct Proc {
     pub(super) generation: u64,
     /// The disk in its command line. It stands for all settings that cannot change while a guest lives.
     pub(super) disk: Option<String>,
+    /// Whether it boots the guest without a backup.
+    starts_alone: bool,
     /// The round from which on it runs and has a record.
     ready: u64,
     /// The round in which it died. Its record still exists.
     pub(super) dead: Option<u64>,
+}
+
+impl Proc {
+    /// Whether it runs the guest or could take it over, while the register holds this generation.
+    pub(super) fn has_guest(&self, held: u64) -> bool {
+        self.dead.is_none() && self.generation >= held && matches!(self.part, Part::Live(_) | Part::Following(_))
+    }
+
+    /// Whether only a log could stop its outputs. Those of a primary whose backup has taken over wait for ever.
+    pub(super) fn may_answer(&self, held: u64) -> bool {
+        self.dead.is_none() && matches!(self.part, Part::Live(backup) if backup.is_none() || self.generation >= held)
+    }
 }
 
 pub(super) struct Node {
@@ -73,6 +90,8 @@ pub(super) struct Machine {
     pub(super) procs: Vec<Proc>,
     /// The round in which its guest has ended, and whether by a crash. `None` from the next boot on.
     pub(super) end: Option<(u64, bool)>,
+    /// Whether a guest has started and not ended, so that its log can be continued.
+    pub(super) has_guest: bool,
 }
 
 /// Bugs that can be injected to test the checks.
@@ -86,11 +105,15 @@ pub enum InjectedBug {
     NoRegister,
     /// The settings for the next boot take effect with any placement.
     EarlyChange,
+    /// Whether a primary waits for a backup is decided only at its start.
+    EndlessWait,
 }
 
 /// The cluster.
 pub struct World {
     pub round: u64,
+    /// The machines with an arbiter. Empty: the arbiters are elsewhere, and never fail.
+    pub arbiters: Vec<String>,
     pub(super) nodes: BTreeMap<String, Node>,
     pub(super) machines: BTreeMap<String, Machine>,
     reservations: BTreeMap<String, i32>,
@@ -104,6 +127,7 @@ impl World {
     pub fn new(hosts: &[Host], specs: &[(String, Spec)], injected_bug: InjectedBug) -> World {
         let mut world = World {
             round: 100,
+            arbiters: Vec::new(),
             nodes: BTreeMap::new(),
             machines: BTreeMap::new(),
             reservations: BTreeMap::new(),
@@ -127,7 +151,9 @@ impl World {
         }
         for (name, spec) in specs {
             let vm = Vm { spec: Some(Versioned { is: spec.clone(), version: 0 }), ..Vm::default() };
-            world.machines.insert(name.clone(), Machine { register: None, vm, procs: Vec::new(), end: None });
+            world
+                .machines
+                .insert(name.clone(), Machine { register: None, vm, procs: Vec::new(), end: None, has_guest: false });
         }
         world
     }
@@ -161,11 +187,21 @@ impl World {
         node.alive && !node.asleep
     }
 
+    /// Whether a majority of the arbiters is among these machines.
+    pub fn has_majority(&self, is_there: impl Fn(&String) -> bool) -> bool {
+        self.arbiters.is_empty() || 2 * self.arbiters.iter().filter(|host| is_there(host)).count() > self.arbiters.len()
+    }
+
+    /// Whether two hosts are up.
+    pub(super) fn has_pair(&self) -> bool {
+        self.nodes.keys().filter(|host| *host != WITNESS && self.is_up(host)).count() > 1
+    }
+
     /// The current records.
     pub fn view(&self) -> View {
         let mut view = View { reservations: self.reservations.clone(), ..View::default() };
         for (name, node) in &self.nodes {
-            if node.awake + SESSION_ROUNDS >= self.round {
+            if name != WITNESS && node.awake + SESSION_ROUNDS >= self.round {
                 let host = HostView { record: Some(node.record.clone()), ..HostView::default() };
                 view.hosts.insert(name.clone(), host);
             }
@@ -234,6 +270,10 @@ impl World {
     /// Simulates one round: first the VM processes, then each agent.
     pub fn turn(&mut self, random: &mut Random, sees: u64) {
         self.round += 1;
+        if !self.has_majority(|host| self.is_up(host)) {
+            self.nodes.values_mut().for_each(|node| (node.view, node.times) = Default::default());
+            return self.count("rounds without a majority");
+        }
         for name in self.machines.keys().cloned().collect::<Vec<_>>() {
             self.protocol(&name);
         }
@@ -260,7 +300,6 @@ impl World {
         let works = |proc: &Proc| proc.dead.is_none() && proc.ready <= round && up.contains(&proc.host);
         let held = machine.register.as_ref().map_or(0, |claim| claim.generation);
         let (mut gone, mut too_late) = (Vec::new(), Vec::new());
-        let alone = machine.vm.spec.as_ref().is_some_and(|spec| spec.is.backups == 0);
         let log = machine.vm.spec.as_ref().and_then(|spec| spec.is.log.as_ref());
         // The storage nodes do not end the outputs of a host that is cut off.
         let only_if_lost = log.is_some_and(|log| log.release_on == ReleaseOn::Backup);
@@ -288,32 +327,33 @@ impl World {
             let caller =
                 machine.procs.iter().position(|other| works(other) && other.part == Part::Connecting(channel.clone()));
             match proc.part {
-                Part::Waiting(after) if alone || caller.is_some() => {
-                    if claim(&mut register, &proc, after) {
-                        let holder = procs.iter().find(|other| {
-                            let has_it = matches!(other.part, Part::Live(_) | Part::Following(_));
-                            has_it && other.dead.is_none() && other.generation >= held
-                        });
-                        assert!(holder.is_none(), "{name} is booted anew while {holder:?} has it");
-                        let generation = register.as_ref().unwrap().generation;
-                        let backup = caller.filter(|_| !alone);
-                        let number = backup.map(|at| machine.procs[at].number);
-                        (machine.procs[index].part, machine.procs[index].generation) = (Part::Live(number), generation);
-                        if let Some(at) = backup {
-                            (machine.procs[at].part, machine.procs[at].generation) =
-                                (Part::Following(proc.number), generation);
-                        }
-                        machine.end = None;
-                        events.push("guests booted");
-                    } else {
+                // It has won its generation for a backup, which may have been another one.
+                Part::Waiting(_) if let Some(at) = caller.filter(|_| proc.generation > 0 && !proc.starts_alone) => {
+                    assert_eq!(proc.generation, held, "{name} boots in an old generation");
+                    machine.procs[index].part = Part::Live(Some(machine.procs[at].number));
+                    (machine.procs[at].part, machine.procs[at].generation) = (Part::Following(proc.number), held);
+                    (machine.end, machine.has_guest) = (None, true);
+                    events.push("guests booted");
+                }
+                Part::Waiting(after) if proc.starts_alone || caller.is_some() => {
+                    if !claim(&mut register, &proc, after) {
                         gone.push(proc.number);
+                        continue;
+                    }
+                    let holder = procs.iter().find(|other| other.has_guest(held) && other.may_answer(held));
+                    assert!(holder.is_none(), "{name} is booted anew while {holder:?} has it");
+                    let generation = register.as_ref().unwrap().generation;
+                    let part = if proc.starts_alone { Part::Live(None) } else { Part::Waiting(generation) };
+                    (machine.procs[index].part, machine.procs[index].generation) = (part, generation);
+                    if proc.starts_alone {
+                        (machine.end, machine.has_guest) = (None, true);
+                        events.push("guests booted alone");
                     }
                 }
-                Part::Restoring(after) if after == held && machine.end.is_some() => too_late.push(proc.number),
+                Part::Restoring(after) if after == held && !machine.has_guest => too_late.push(proc.number),
                 Part::Restoring(after) => {
                     if claim(&mut register, &proc, after) {
-                        let has_it = |other: &&Proc| matches!(other.part, Part::Live(_)) && other.dead.is_none();
-                        let holder = procs.iter().find(has_it);
+                        let holder = procs.iter().find(|other| other.may_answer(held));
                         assert!(!only_if_lost || holder.is_none(), "{name} is restored while {holder:?} runs it");
                         let generation = register.as_ref().unwrap().generation;
                         (machine.procs[index].part, machine.procs[index].generation) = (Part::Live(None), generation);

@@ -9,6 +9,7 @@ use lockstep_image::roots::{RootId, Roots};
 use lockstep_machine::machine::root_index;
 
 use crate::files::{self, Directory, image_name, images};
+use crate::scheduling::advice::remedies_for_first_backup;
 use crate::scheduling::filter::{Fitting, Wanted};
 use crate::scheduling::times::Times;
 use crate::spec::boot::{Root, Unkept};
@@ -17,8 +18,8 @@ use crate::spec::{Guest, Spec};
 use crate::state::View;
 
 /// Checks whether there are suitable hosts, including those that the user has named, for a VM that does not run yet.
-/// `may_wait`: its backup's host may come later.
-pub(super) fn check_hosts(view: &View, vm: &str, spec: &Spec, may_wait: bool) -> anyhow::Result<()> {
+/// `may_lack_backup`: its backup's host may come later.
+pub(super) fn check_hosts(view: &View, vm: &str, spec: &Spec, may_lack_backup: bool) -> anyhow::Result<()> {
     // Failures with an earlier specification exclude no host.
     let mut view = view.clone();
     if let Some(vm) = view.vms.get_mut(vm) {
@@ -37,8 +38,11 @@ pub(super) fn check_hosts(view: &View, vm: &str, spec: &Spec, may_wait: bool) ->
     if spec.backups > 0
         && let Err(reasons) = fitting.choose(&wanted(Some(&primary)), spec.backup.as_deref())
     {
-        ensure!(may_wait, "`{vm}` would boot only with a backup (--backups), and no host can be one: {reasons}");
-        note!("no host can be its backup yet, and its guest starts only with a backup: {reasons}");
+        ensure!(may_lack_backup, "`{vm}` is updated only with a backup (--backups), and no host can be one: {reasons}");
+        if view.vms.get(vm).is_none_or(|vm| vm.register.is_none()) {
+            let remedies = remedies_for_first_backup(vm, spec);
+            note!("no host can be its backup yet, and its guest starts only with a backup: {reasons}. {remedies}");
+        }
     }
     Ok(())
 }

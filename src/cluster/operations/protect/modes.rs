@@ -6,6 +6,7 @@ use super::bootable;
 use super::found::Found;
 use crate::records::placement::Placement;
 use crate::spec::Spec;
+use crate::state::Condition;
 
 /// What a request writes.
 pub(super) struct Records {
@@ -79,7 +80,8 @@ pub(super) async fn update(found: &Found<'_>, wanted: Spec, [primary, backup]: H
     let (name, stops) = (found.name, found.runs && found.needs_boot_for(&wanted));
     // The hosts that its first boot preferred may be gone.
     let anywhere = Spec { primary: primary.map(String::from), backup: backup.map(String::from), ..wanted.clone() };
-    bootable::check_hosts(found.view, name, &anywhere, !stops)?;
+    let lacks_backup = running.backups > 0 && found.vm.condition() == Condition::Unprotected;
+    bootable::check_hosts(found.view, name, &anywhere, !stops || lacks_backup)?;
     if stops {
         let checked = bootable::check_guest(found.view, running, &wanted).await;
         // As text, so that the exit status is that of a failed update and not `run`'s for a missing program.

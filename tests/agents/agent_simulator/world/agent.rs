@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use lockstep::agent::reconciler::{Action, Origin, Process as State, Started, What, host_record, reconcile};
-use lockstep::agent::scheduler::{Act, Place, decide};
+use lockstep::agent::reconciler::{
+    Action, Origin, Process as State, Started, What, host_record, reconcile, waits_in_vain,
+};
+use lockstep::agent::scheduler::{Act, Place, boots_alone, decide};
 use lockstep::arbiter::Claim;
 use lockstep::cluster::view::{Versioned, View};
 use support::Random;
@@ -68,7 +70,21 @@ impl World {
             }
             // Some processes fail to start.
             let comes = (random.below(20) > 0).then(|| self.round + random.below(5));
-            self.does(me, &vm, what, comes);
+            self.does(me, &vm, what, comes, boots_alone(&view.vms[&vm]));
+        }
+        if self.injected_bug != InjectedBug::EndlessWait {
+            self.end_vain_waits(me, &view);
+        }
+    }
+
+    fn end_vain_waits(&mut self, me: &str, view: &View) {
+        for (name, vm) in &view.vms {
+            let machine = self.machines.get_mut(name).unwrap();
+            let Some(primary) = waits_in_vain(vm, me).filter(|_| vm.placement == machine.vm.placement) else {
+                continue;
+            };
+            let told = machine.procs.iter_mut().filter(|proc| proc.number as u32 == primary.process.pid);
+            told.for_each(|proc| proc.starts_alone = true);
         }
     }
 
@@ -76,7 +92,7 @@ impl World {
         self.machines[vm].procs.iter().any(|proc| proc.number as u32 == pid && proc.dead.is_none())
     }
 
-    fn does(&mut self, me: &str, vm: &str, what: What, comes: Option<u64>) {
+    fn does(&mut self, me: &str, vm: &str, what: What, comes: Option<u64>, starts_alone: bool) {
         self.next += 1;
         let number_here = self.next;
         let (part, disk, started) = match what {
@@ -135,6 +151,7 @@ impl World {
                 part,
                 generation: 0,
                 disk,
+                starts_alone,
                 ready,
                 dead: None,
             });

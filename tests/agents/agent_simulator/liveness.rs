@@ -1,0 +1,93 @@
+//! The liveness property: with a majority of the arbiters, each VM runs, or its advice names the step that it waits for.
+
+use lockstep::agent::advice::advice;
+use lockstep::agent::times::boots;
+use lockstep::cluster::placement::Placement;
+use lockstep::cluster::view::{Versioned, Vm};
+use lockstep::replication::ReleaseOn;
+
+use super::world::World;
+
+/// The only reasons for which a VM may stay down.
+enum Excuse {
+    /// Its guest has ended or was lost, and its owner wants no restart after that.
+    NoPolicy,
+    /// It is new, and there is one host.
+    FirstBackup,
+    /// This silent host may still run it, or boot it with old settings, and no log would fence that.
+    Silent(String),
+}
+
+impl World {
+    fn excuse(&self, name: &str, vm: &Vm) -> Option<Excuse> {
+        let (machine, spec, placement) = (&self.machines[name], &vm.spec.as_ref()?.is, &vm.placement.as_ref()?.is);
+        let held = machine.register.as_ref().map_or(0, |claim| claim.generation);
+        if machine.procs.iter().any(|proc| proc.has_guest(held) && self.is_up(&proc.host)) {
+            return None;
+        }
+        let silent = |host: &String| (!self.is_up(host)).then(|| Excuse::Silent(host.clone()));
+        if placement.ended.is_some() {
+            return (!spec.restart || machine.end.is_some_and(|(_, crashed)| !crashed)).then_some(Excuse::NoPolicy);
+        }
+        if placement.boot == Some(held) && spec.next_boot.is_some() {
+            return placement.hosts().chain(placement.out.iter().map(|out| &out.host)).find_map(silent);
+        }
+        if placement.boot == Some(held) || boots(vm) {
+            return (placement.boot == Some(0) && spec.backups > 0 && !self.has_pair()).then_some(Excuse::FirstBackup);
+        }
+        match &spec.log {
+            None if !spec.restart => Some(Excuse::NoPolicy),
+            Some(log) if log.release_on != ReleaseOn::Backup && machine.has_guest => None,
+            _ => placement.hosts().chain(machine.register.as_ref().map(|claim| &claim.host_name)).find_map(silent),
+        }
+    }
+
+    /// Whether the property holds now.
+    pub fn is_live(&self) -> Result<(), String> {
+        let view = self.view();
+        for (name, vm) in &view.vms {
+            let words = match self.excuse(name, vm) {
+                Some(Excuse::NoPolicy) => "--boot-anew".into(),
+                Some(Excuse::FirstBackup) => "--backups 0".into(),
+                Some(Excuse::Silent(host)) => host,
+                None => {
+                    self.runs_as_specified(name, vm)?;
+                    continue;
+                }
+            };
+            let advice = advice(&view, name).unwrap_or_default();
+            if !advice.contains(&words) || !advice.contains("lockstep ") {
+                return Err(format!("the advice for {name} lacks `{words}` or a command: {advice}: {vm:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// An operator switches the silent hosts off, and takes the step for each VM that stays down.
+    pub fn follow_advice(&mut self) {
+        for host in self.hosts() {
+            if !self.is_up(&host) {
+                self.kill_host(&host);
+            }
+        }
+        for (name, vm) in &self.view().vms {
+            let Some(excuse) = self.excuse(name, vm) else { continue };
+            let stays_new = vm.generation() == 0 && !self.has_pair();
+            let records = &mut self.machines.get_mut(name).unwrap().vm;
+            if stays_new || matches!(excuse, Excuse::FirstBackup) {
+                let spec = records.spec.as_mut().unwrap();
+                (spec.is.backups, spec.version) = (0, spec.version + 1);
+            }
+            if !matches!(excuse, Excuse::FirstBackup) {
+                let Versioned { is, version } = records.placement.as_mut().unwrap();
+                *is = Placement { number: is.number + 1, boot: Some(vm.generation()), ..Placement::default() };
+                *version += 1;
+            }
+            self.count(match excuse {
+                Excuse::NoPolicy => "VMs without a policy",
+                Excuse::FirstBackup => "waits for a first backup",
+                Excuse::Silent(_) => "waits for a silent host",
+            });
+        }
+    }
+}
