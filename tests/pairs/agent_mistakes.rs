@@ -89,6 +89,14 @@ fn a_volume_that_a_vm_has_is_refused_to_others() {
     cluster.does("update other --disk chain://v --grace 0");
     assert!(cluster.refuses("protect owner --boot-anew").contains("`other` has the volume `v`"));
 
+    // A VM that waits for its first backup has not taken its volume yet.
+    cluster.does("volume create w --size 1M --chain 1");
+    cluster.does("protect waiting --guest idle --memory 32 --disk chain://w --no-wait");
+    cluster.sees("its primary", |view| view.vms.get("waiting")?.sides.first().map(drop));
+    assert!(cluster.refuses("volume delete w").contains("`waiting` has the volume `w`, or boots with it"));
+    cluster.does("stop waiting");
+    cluster.does("volume delete w");
+
     // A VM that was killed may be booted again, as long as it is in the records.
     let replica = cluster.sees("its replica", |view| Some(view.vms["other"].runner()?.process.pid));
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(replica as i32), nix::sys::signal::SIGKILL).unwrap();

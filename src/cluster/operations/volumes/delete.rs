@@ -6,6 +6,7 @@ use lockstep_store::catalogue::{Catalogue, Known, VolumeRecord};
 use lockstep_store::users::{self, Use};
 
 use super::owners;
+use crate::state::View;
 use crate::state::reader::look;
 
 /// Deletes a volume, unless a VM needs it.
@@ -24,13 +25,15 @@ pub async fn delete(arbiter: &ArbiterUri, known: &Known, name: &str, force: bool
     Ok(())
 }
 
-/// Fails if a VM has not given the volume back, and still runs or is in the cluster's records.
+/// Fails if a VM is about to take the volume, or has not given it back and still runs or is in the cluster's records.
 async fn check_unused(arbiter: &ArbiterUri, catalogue: &Catalogue, name: &str) -> anyhow::Result<()> {
     let volume = catalogue.volume(name)?;
-    let Some(holder) = owners::holder(volume) else { return Ok(()) };
-    if let ArbiterUri::ZooKeeper(_) = arbiter
-        && let Some(vm) = owners::named_by(&look(arbiter).await?, name)
-    {
+    let view = if let ArbiterUri::ZooKeeper(_) = arbiter { look(arbiter).await? } else { View::default() };
+    let Some(holder) = owners::holder(volume) else {
+        let Some(vm) = owners::needed_by(&view, name) else { return Ok(()) };
+        bail!("`{vm}` has the volume `{name}`, or boots with it: stop it first, or add --force");
+    };
+    if let Some(vm) = owners::named_by(&view, name) {
         bail!("`{vm}` has the volume `{name}`: stop it first. If it has crashed and is not needed, add --force");
     }
     let vm = holder.split('/').next().unwrap_or_default();

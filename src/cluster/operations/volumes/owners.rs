@@ -34,21 +34,27 @@ pub fn claimant<'a>(view: &'a View, volume: &str, but: &str) -> Option<&'a str> 
     let writes = |spec: &Spec| volumes(spec).contains(volume) && spec.disk_spec().is_some_and(|disk| !disk.read_only);
     let claims = |vm: &Vm| {
         let Some(spec) = vm.spec.as_ref().map(|spec| &spec.is) else { return false };
-        let is_to_boot = vm.placement.as_ref().map(|placement| &placement.is).map_or(vm.generation() == 0, |it| {
-            spec.restarts_after(it) || (it.ended.is_none() && it.boot == Some(vm.generation()))
-        });
-        (vm.runner().is_some() && writes(spec)) || (is_to_boot && writes(&spec.at_next_boot()))
+        (vm.runner().is_some() && writes(spec)) || (vm.is_to_boot() && writes(&spec.at_next_boot()))
     };
     view.vms.iter().find(|(name, vm)| *name != but && claims(vm)).map(|(name, _)| name.as_str())
+}
+
+/// A VM that runs or is about to boot, and whose specification has this volume.
+pub(super) fn needed_by<'a>(view: &'a View, volume: &str) -> Option<&'a str> {
+    let needs = |vm: &Vm| (vm.runner().is_some() || vm.is_to_boot()) && specifies(vm, volume);
+    view.vms.iter().find(|(_, vm)| needs(vm)).map(|(name, _)| name.as_str())
+}
+
+fn specifies(vm: &Vm, volume: &str) -> bool {
+    vm.spec.iter().flat_map(|spec| [spec.is.clone(), spec.is.at_next_boot()]).any(|it| volumes(&it).contains(volume))
 }
 
 /// A VM whose records name this volume: its specification, or a replica that may still run.
 pub fn named_by<'a>(view: &'a View, volume: &str) -> Option<&'a str> {
     let names = |vm: &Vm| {
-        let mut specs = vm.spec.iter().flat_map(|spec| [spec.is.clone(), spec.is.at_next_boot()]);
         // The record of a killed primary names it for its backup, which is about to take over.
         let is_alive = vm.sides.iter().any(|replica| !replica.process.is_gone());
-        specs.any(|spec| volumes(&spec).contains(volume))
+        specifies(vm, volume)
             || (is_alive && vm.sides.iter().flat_map(|replica| &replica.volume).any(|its| its.name == volume))
     };
     view.vms.iter().find(|(_, vm)| names(vm)).map(|(name, _)| name.as_str())
