@@ -2,6 +2,8 @@
 //!
 //! A process is outdated if its host's agent has another version. One is replaced at a time, and only in a healthy
 //! cluster. Each step follows from the cluster's state, so the command can be interrupted and repeated.
+//!
+//! A program that had failed before the upgrade does not stop it. One that fails meanwhile does: a step may be the cause.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -19,13 +21,13 @@ use lockstep_transport::program_version;
 use lockstep_transport::roster::{Kind, Roster};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::health::{Observation, Problem, Severity, assess, kernels, observe, versions};
+use crate::health::{Finding, Observation, Problem, Severity, Subject, assess, kernels, observe, versions};
 use crate::membership::OwnCluster;
 use crate::membership::tasks::{Server, Task};
 use crate::operations::orders::Managed;
 use crate::records::Replica;
 use crate::scheduling::filter::{Fitting, Wanted};
-use crate::scheduling::times::Times;
+use crate::scheduling::times::{Times, boots};
 use crate::spec::Spec;
 use crate::state::reader::look_through;
 use crate::state::{Condition, View};
@@ -59,11 +61,29 @@ async fn server_versions(seen: &Observation, kind: versions::Kind) -> BTreeMap<I
     all.filter_map(|it| Some((it.host.parse::<SocketAddr>().ok()?.ip(), it.version?))).collect()
 }
 
+/// Whether a finding is only about a guest's programs, or about a VM without a guest that a step could harm.
+fn is_of_workload(view: &View, finding: &Finding) -> bool {
+    let Subject::Vm(name) = &finding.subject else { return false };
+    let has_no_guest = view.vms.get(name).is_some_and(|vm| vm.has_ended() || vm.is_to_boot() || vm.is_lost_for_good());
+    matches!(finding.problem, Problem::ServiceDown { .. } | Problem::Unhealthy { .. } | Problem::FileSystemFull { .. })
+        || (matches!(finding.problem, Problem::NotRunning { .. }) && has_no_guest)
+}
+
+/// What forbids the next step. `failed` has the VMs whose workloads had failed at the start; `None`: this is the start.
+fn dangers(seen: &Observation, failed: Option<&[Subject]>) -> Vec<Finding> {
+    let is_old = |it: &Finding| failed.is_none_or(|failed| failed.contains(&it.subject));
+    let mut findings = assess(seen).findings;
+    findings.retain(|it| it.severity() > Severity::Notice && !(is_of_workload(&seen.view, it) && is_old(it)));
+    findings
+}
+
 struct Upgrade {
     cluster: OwnCluster,
     managed: Managed,
     /// The cluster when it was last found healthy.
     seen: Observation,
+    /// See [`dangers`].
+    failed: Option<Vec<Subject>>,
 }
 
 impl Upgrade {
@@ -75,8 +95,7 @@ impl Upgrade {
         loop {
             let view = look_through(sessions).await.map(Arc::new).map_err(|error| format!("{error:#}"));
             let seen = observe(sessions, view).await;
-            let mut trouble = assess(&seen).findings;
-            trouble.retain(|it| it.severity() > Severity::Notice || matches!(it.problem, Problem::LogCatchesUp { .. }));
+            let trouble = dangers(&seen, self.failed.as_deref());
             if had_effect && trouble.is_empty() {
                 self.seen = seen;
                 return Ok(());
@@ -88,8 +107,8 @@ impl Upgrade {
             let why = trouble.first().map_or("the last step has no effect yet".into(), ToString::to_string);
             ensure!(
                 began.elapsed() < if copies { COPY_TIMEOUT } else { limit },
-                "the upgrade stops, because the cluster is not healthy: {why}. When `lockstep cluster status --check` \
-                 passes, run this command again"
+                "the upgrade stops, because the cluster is not healthy: {why}. When that is mended, run this command \
+                 again"
             );
             wait.set(trouble.first().map(|_| format!("a healthy cluster: {why}")));
             if let Ok(notice) = timeout(POLL_INTERVAL, wait.notice()).await {
@@ -169,6 +188,9 @@ impl Upgrade {
     async fn replace_vm(&mut self, name: &str) -> anyhow::Result<Option<String>> {
         let view = self.seen.view.clone();
         let outdated = view.vms.get(name).filter(|vm| vm.sides.iter().any(|replica| is_outdated(&view, replica)));
+        if outdated.is_some_and(boots) {
+            return Ok(Some(format!("`{name}` waits to boot in an old process (lockstep restart {name})")));
+        }
         let Some((vm, runner)) = outdated.and_then(|vm| Some((vm, vm.runner()?))) else { return Ok(None) };
         let Some(spec) = vm.spec.as_ref().map(|spec| &spec.is) else {
             return Ok(Some(format!("`{name}` was started by hand (see docs/guide/upgrading.md)")));
@@ -188,6 +210,10 @@ impl Upgrade {
 
     async fn run(&mut self, restarts_ports: bool) -> anyhow::Result<()> {
         self.settle(START_TIMEOUT, async |_| true).await?;
+        let mut failed = assess(&self.seen).findings;
+        failed.retain(|finding| is_of_workload(&self.seen.view, finding));
+        failed.iter().for_each(|finding| note!("warning: {finding}"));
+        self.failed = Some(failed.into_iter().map(|finding| finding.subject).collect());
         let roster = self.seen.roster.clone().context("there is no roster")?;
         self.check_units(&roster).await?;
         let hosts = || roster.machines().filter(|(_, member, _)| member.kind == Kind::Host);
@@ -223,6 +249,28 @@ pub fn run(restarts_ports: bool) -> anyhow::Result<()> {
     let cluster = OwnCluster::open()?;
     runtime()?.block_on(async {
         let managed = Managed::open(&OWN_CLUSTER.parse()?).await?;
-        Upgrade { cluster, managed, seen: Observation::default() }.run(restarts_ports).await
+        Upgrade { cluster, managed, seen: Observation::default(), failed: None }.run(restarts_ports).await
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::records::placement::Placement;
+    use crate::state::{Versioned, Vm};
+
+    #[test]
+    fn a_job_that_had_failed_before_is_no_danger_unlike_a_new_failure_or_a_restore() {
+        let count = |is: &Placement, failed| {
+            let placement = Some(Versioned { is: is.clone(), version: 0 });
+            let vm = Vm { spec: Some(Versioned::default()), placement, ..Vm::default() };
+            let mut seen = Observation::default();
+            Arc::make_mut(&mut seen.view).vms.insert("job".into(), vm);
+            dangers(&seen, failed).len()
+        };
+        let crashed = Placement { ended: Some("status 1".into()), crashes: 1, ..Placement::default() };
+        let job = [Subject::Vm("job".into())];
+        assert_eq!([None, Some(&job[..]), Some(&[])].map(|failed| count(&crashed, failed)), [0, 0, 1]);
+        assert_eq!(count(&Placement { restore: Some(0), ..Placement::default() }, None), 1);
+    }
 }
