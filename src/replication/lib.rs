@@ -14,6 +14,7 @@
 //! | [`message`] | the messages between the two replicas, and their encoding |
 //! | [`primary`], [`backup`] | the two state machines |
 //! | [`input`] | the events that they handle |
+//! | `coordinator`, `cut` | decide who waits for whom on a host: outputs, joins, snapshots, the machine log, the disk |
 //! | [`claim`] | claims a generation at the arbiter, with retries |
 //! | [`output_gate`] | decides which outputs may leave this host |
 //! | [`lease`] | limits how long released outputs may leave |
@@ -29,6 +30,10 @@
 pub mod backup;
 pub mod claim;
 pub mod common;
+#[doc(hidden)]
+pub mod coordinator;
+#[doc(hidden)]
+pub mod cut;
 pub mod fence;
 pub mod flow;
 pub mod in_flight;

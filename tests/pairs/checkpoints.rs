@@ -3,12 +3,14 @@
 
 use std::time::Duration;
 
-use lockstep::testbed::pair::words;
+use lockstep::testbed::pair::{Host, words};
 use lockstep::testbed::site::{SERVER, Site};
+use support::console::Console;
 use support::disk_pair::{DiskPair, Disks};
 use support::load::{Job, LOADS, Load, kills};
 use support::net::crowd::Crowd;
 use support::pair::{Pair, Setup};
+use support::relay::Relay;
 use support::{Random, eventually, seed};
 
 /// The same guest, protected by checkpoints on demand.
@@ -36,6 +38,25 @@ fn a_console_shows_every_byte_once_when_the_primary_dies() {
         let code = load.finish(&mut random).ended.map(|(_, code)| code.into());
         assert_eq!(pair.side_mut(1).ends().unwrap().code(), code, "the survivor ends as its guest did");
     }
+}
+
+/// The first checkpoint has a guest that is paused until it is protected.
+#[test]
+fn a_guest_starts_although_its_primary_dies_right_after_the_first_checkpoint() {
+    let mut pair = Pair::new(["first", "second"].map(Host::loopback), &with_checkpoints(Setup::of("shell")));
+    pair.boots_with(0, &[]);
+    pair.says(0, "its pause is logged", |status| (status.entries > 0).then_some(()));
+    let relay = Relay::to(&pair.side(0).channel().unwrap(), None);
+    relay.rule(|rules| rules.freeze_after_welcome = true);
+    // Neither can win until the primary is dead.
+    let (register, hidden) = (pair.register_file(), pair.register_file().with_file_name(".hidden"));
+    std::fs::rename(&register, &hidden).unwrap();
+    let backup = pair.vm.backup(&pair.vm.hosts[1], &relay.address(), &[]).unwrap();
+    relay.froze();
+    pair.kill(0);
+    std::fs::rename(hidden, register).unwrap();
+    let console = Console::attach(&[backup.control().unwrap()], None);
+    console.sees("the guest's first output", |seen| (!seen.text().is_empty()).then_some(()));
 }
 
 /// No checkpoint can include the guest's last output and its end.

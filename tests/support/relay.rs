@@ -47,6 +47,8 @@ pub struct Rules {
     pub bytes_per_second: u64,
     /// Both directions stop after this many more frames in the given direction.
     pub freeze_after: Option<(To, u64)>,
+    /// The same after the primary's welcome.
+    pub freeze_after_welcome: bool,
 }
 
 struct Queued {
@@ -295,6 +297,9 @@ fn write_frames(shared: &Shared, epoch: u64, mut onto: TcpStream, to: To, lane: 
                         state.rules.freeze_after = None;
                         state.rules.frozen = [true; 2];
                     }
+                }
+                if state.rules.freeze_after_welcome && (to, queued.kind) == (To::Backup, FrameKind::Welcome) {
+                    state.rules.frozen = [true; 2];
                 }
                 state.passed[to as usize] += 1;
                 if to == To::Primary {

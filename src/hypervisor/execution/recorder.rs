@@ -46,7 +46,7 @@ pub trait Log {
     /// The last entry has a flush of early writes, for which later outputs wait.
     #[doc(hidden)]
     fn flushed(&mut self) {}
-    /// Whether something waits for any next entry. Asked while the guest does not run.
+    /// Whether something waits for any next entry. Asked after [`HostEvents::interrupt`].
     #[doc(hidden)]
     fn wants_entry(&mut self) -> bool {
         false
@@ -307,7 +307,7 @@ impl<L: Log> Recorder<L> {
                 }
                 return Ok(Some(Event::Control(control)));
             }
-            if (due.paused || self.has_written) && self.log.wants_entry() {
+            if due.control && self.log.wants_entry() {
                 return Ok(Some(Event::Digest));
             }
             if due.paused {

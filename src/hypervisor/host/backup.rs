@@ -23,6 +23,7 @@ use lockstep_machine::machine::{Machine, MachineError, Revision, Tracking, cpuid
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_replication::backup::{Action, Backup};
 use lockstep_replication::common::Replica;
+use lockstep_replication::cut::{Takeover, output_limit};
 use lockstep_replication::input::Input;
 use lockstep_replication::message::{BackupFault, Envelope, Message, Refusal};
 use lockstep_replication::output_gate::{Gated, Protection};
@@ -37,7 +38,7 @@ use super::control::Reply;
 use super::driver::{self, RoleDriver};
 use super::guest::{Guest, Mode, VcpuReport};
 use super::incoming::Incoming;
-use super::machine_log::News;
+use super::machine_log::{HostLog, News};
 use super::outgoing::Batch;
 use super::state::{HostState, NextRole, refuse};
 use super::{HostError, PairError, log_copy};
@@ -111,8 +112,7 @@ pub(super) struct BackupRole {
     first_checkpoint: Incomplete,
     /// Bytes of the next recovered batch that the snapshot covers.
     skip_bytes: usize,
-    /// The recovered log has a cut. The entries from there to below this number are not replayed.
-    skipped_to: Option<u64>,
+    takeover: Takeover,
     /// The entry that the guest is running towards, and since when.
     goal: Option<(u64, Instant)>,
     /// This host may run the machine, as soon as it has replayed the log.
@@ -138,7 +138,7 @@ impl BackupRole {
             checkpoint: None,
             first_checkpoint: Incomplete::default(),
             skip_bytes: 0,
-            skipped_to: None,
+            takeover: Takeover::default(),
             goal: None,
             may_go_live: false,
             flushing: None,
@@ -247,7 +247,8 @@ impl<'a> Driver<'a> {
         if let Some(guest) = &self.host.guest {
             let generation = self.protocol.common().generation;
             let encoder = Encoder::continuing(self.role.stream.decoder());
-            let after_cut = self.role.skipped_to.map(|entries| Encoder::after_cut(entries, encoder.clock_ns()));
+            let after_cut =
+                self.role.takeover.skipped_to().map(|entries| Encoder::after_cut(entries, encoder.clock_ns()));
             guest.go_live(after_cut.unwrap_or(encoder), generation);
         }
         self.take_over_ended();
@@ -426,13 +427,16 @@ impl RoleDriver for Driver<'_> {
             }
             Action::BecomePrimary if self.host.guest.as_ref().is_some_and(|guest| guest.ended.is_some()) => {
                 // The guest has ended, so only its last outputs remain to be sent.
-                self.host.let_out_durable();
+                let release_on = self.host.machine_log.as_ref().map(HostLog::release_on);
+                let limit = output_limit(release_on, self.role.takeover.follows_cut(), self.host.stored());
+                self.host.backends.set_durable(limit);
                 self.host.control.set_live(true);
                 self.host.backends.go_live(self.protocol.common().generation, Protection::Unprotected)?;
                 self.host.stopped = Some(StopReason::Ended);
             }
             Action::BecomePrimary => {
-                self.next_role = Some(NextRole::Primary(Box::new((*self.protocol).clone().into_primary())));
+                let primary = Box::new((*self.protocol).clone().into_primary());
+                self.next_role = Some(NextRole::Primary(primary, self.role.takeover));
             }
             Action::Suspect(suspicion) if self.protocol.phase() == Phase::Connecting => {
                 // No guest has run yet, so nothing is lost: it connects again.
@@ -538,7 +542,9 @@ impl RoleDriver for Driver<'_> {
         match (&self.host.stopped, reason) {
             (Some(StopReason::Ended), Some(reason)) => {
                 if let Some(log) = &mut self.host.machine_log {
-                    if log.until_durable(self.protocol.common().entries).await && log.end_after_cut().await {
+                    if log.until_durable(self.protocol.common().entries).await
+                        && (!self.role.takeover.follows_cut() || log.until_end_noted().await)
+                    {
                         self.host.backends.set_durable(u64::MAX);
                     }
                     log.end().await;

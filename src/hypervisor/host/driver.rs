@@ -1,6 +1,6 @@
 //! The event loop of a host in a pair, the same in both roles: it waits for the next event, passes it to the protocol,
-//! and carries out the resulting actions. The protocol makes all decisions. The parts that differ between the roles are
-//! in [`super::primary`] and [`super::backup`].
+//! and carries out the resulting actions. The protocol and the primary's coordinator make the decisions. The parts that
+//! differ between the roles are in [`super::primary`] and [`super::backup`].
 
 use std::collections::VecDeque;
 use std::time::Instant;

@@ -117,6 +117,7 @@ impl Outgoing {
         if let Some(locator) = state.locator.take() {
             is_awaited |= locator.send(Place { batch: state.batch.first, skip_bytes: before as u32 }).is_ok();
         }
+        is_awaited |= std::mem::take(&mut state.wants_entry);
         state.batch.count += 1;
         state.batch.is_awaited |= is_awaited;
         state.gathered.add(is_awaited.then(Instant::now));
@@ -141,7 +142,7 @@ impl Outgoing {
         self.state().next
     }
 
-    /// Asks for an entry, even from a guest that waits until its output leaves.
+    /// Asks for an entry, which counts as awaited. The vCPU thread makes one up when it is interrupted.
     pub(super) fn request_entry(&self) {
         self.state().wants_entry = true;
     }
@@ -332,7 +333,7 @@ impl Log for OutgoingLog {
     }
 
     fn wants_entry(&mut self) -> bool {
-        std::mem::take(&mut self.0.state().wants_entry)
+        self.0.state().wants_entry
     }
 
     fn ends(&mut self) {
@@ -355,10 +356,17 @@ impl Log for OutgoingLog {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::console::buffer::ConsoleBuffer;
+    use crate::execution::Backends;
+    use crate::execution::recorder::Recorder;
     use lockstep_machine::log::frame::FrameKind;
     use lockstep_machine::machine::digest::{Digest, PageCheck};
     use lockstep_machine::machine::execution_point::ExecutionPoint;
+    use lockstep_machine::machine::interface::{Event, Inputs, Question, Readiness};
+    use lockstep_machine::machine::memory;
     use lockstep_machine::machine::packets::{HEADER, Packets};
+    use lockstep_machine::machine::safepoint::Safepoints;
+    use lockstep_machine::os::host_events::HostEvents;
     use lockstep_replication::message::ENTRIES_HEAD;
 
     /// Size of this entry when every number has its maximum length.
@@ -451,6 +459,26 @@ mod tests {
         assert!(outgoing.take(Vec::new()).unwrap().is_awaited);
         outgoing.append(&tick(3), false).unwrap();
         assert_eq!(place.try_recv(), Ok(Place { batch: 9, skip_bytes: 0 }));
+    }
+
+    /// Otherwise a cut would hold its outputs until its next input.
+    #[test]
+    fn a_guest_without_a_timer_logs_one_awaited_entry_on_request() {
+        let events = HostEvents::without_timer(Safepoints::new(memory::map(memory::MIN).unwrap()), 0, 0);
+        let (outgoing, at) = (Outgoing::new(Encoder::new(), 0), ExecutionPoint::BOOT);
+        let backends = Backends::console(Arc::new(ConsoleBuffer::new("v", "h", 100)));
+        let mut recorder = Recorder::new(events.clone(), backends, OutgoingLog(outgoing.clone()), u64::MAX);
+        let (idle, console_room, packet_room, offloads, timer_period_ns, time_record, wall_offset_ns) =
+            Default::default();
+        let ready =
+            Readiness { idle, console_room, packet_room, offloads, timer_period_ns, time_record, wall_offset_ns };
+        outgoing.request_entry();
+        events.interrupt();
+        assert_eq!(recorder.event(at, ready).unwrap(), Some(Event::Digest));
+        for is_awaited in [true, false] {
+            recorder.answer(at, Question::Entropy).unwrap();
+            assert_eq!(outgoing.take(Vec::new()).unwrap().is_awaited, is_awaited);
+        }
     }
 
     /// Without a second report, a vCPU thread that waits for room in the buffer would wait forever.

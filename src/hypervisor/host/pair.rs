@@ -166,7 +166,9 @@ async fn run_roles(
     arbiter.end_boot();
     loop {
         next_role = match next_role {
-            NextRole::Primary(protocol) => primary::Driver::survivor(host, protocol)?.drive().await?,
+            NextRole::Primary(protocol, takeover) => {
+                primary::Driver::survivor(host, protocol, takeover)?.drive().await?
+            }
             NextRole::Backup(protocol) => backup::Driver::handed_over(host, protocol).drive().await?,
             NextRole::Over if rejoin && host.stop_by.is_none() && has_lost_machine(host) => {
                 tracing::warn!("the machine runs on another host; joining as its backup");

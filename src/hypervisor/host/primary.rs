@@ -1,17 +1,13 @@
 //! The driver of a primary: it runs the guest, sends its log, and transfers its state to a new backup.
 
 mod checkpoints;
+mod coordination;
 mod divergence;
-mod durability;
-mod early_writes;
 mod gathering;
 mod horizon;
 
-use std::collections::VecDeque;
-use std::time::Instant;
-
 use bytes::Bytes;
-use divergence::{BackOff, Divergences};
+use divergence::Divergences;
 use horizon::HorizonTimer;
 use lockstep_machine::any::AnyMachine;
 use lockstep_machine::log::boot::encode_boot;
@@ -20,6 +16,8 @@ use lockstep_machine::machine::interface::{Control, EndReason, Halt};
 use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_replication::StopReason;
 use lockstep_replication::common::Replica;
+use lockstep_replication::coordinator::{Coordinator, Event};
+use lockstep_replication::cut::Takeover;
 use lockstep_replication::input::Input;
 use lockstep_replication::message::{Message, Operation, Refusal};
 use lockstep_replication::output_gate::{Gated, Protection};
@@ -43,6 +41,7 @@ use crate::status::Role;
 
 /// The data that only a primary has.
 pub(super) struct PrimaryRole {
+    coordinator: Coordinator,
     /// A reusable buffer for the next entries.
     spare: Vec<u8>,
     /// The machine, until its guest starts.
@@ -56,35 +55,21 @@ pub(super) struct PrimaryRole {
     source: Option<Source>,
     /// The vCPU thread's last report, while the checkpoint before it is not sent yet.
     last_report: Option<VcpuReport>,
-    /// A transfer that has to wait: after a divergence, or until the guest runs here again after a cancelled switch.
-    transfer_to_come: Option<u64>,
-    /// The guest has been asked to pause for a switch, and does not run here (again) yet.
-    leaves: bool,
     /// Where to answer the operator who requested a switch.
     switch: Option<Reply>,
-    /// Events that the protocol learns when the entries below a number are durable in the machine log.
-    when_durable: VecDeque<(u64, Input)>,
-    /// The guest is paused at its start until it is protected, because its backup first has to receive its state.
-    starts_paused: bool,
     /// The number after the last awaited entry that was sent.
     awaited_end: u64,
     /// Makes the snapshots for the machine log.
     snapshots: Option<SnapshotThread>,
-    /// The machine log has no snapshot from after the last divergence yet.
-    needs_snapshot: bool,
-    /// Another processor has written the machine log so far. No restore should need both.
-    wants_snapshot: bool,
-    /// Outputs are held because of a cut of the machine log.
-    follows_cut: bool,
     /// The guest waits, because the machine log is short of room.
     is_slowed: bool,
-    back_off: BackOff,
     divergences: Divergences,
 }
 
 impl PrimaryRole {
-    fn new(unstarted: Option<AnyMachine>, recording: Recording) -> Self {
+    fn new(coordinator: Coordinator, unstarted: Option<AnyMachine>, recording: Recording) -> Self {
         PrimaryRole {
+            coordinator,
             spare: Vec::new(),
             unstarted,
             recording,
@@ -92,18 +77,10 @@ impl PrimaryRole {
             horizon_timer: HorizonTimer::new(),
             source: None,
             last_report: None,
-            transfer_to_come: None,
-            leaves: false,
             switch: None,
-            when_durable: VecDeque::new(),
-            starts_paused: false,
             awaited_end: 0,
             snapshots: None,
-            needs_snapshot: false,
-            wants_snapshot: false,
-            follows_cut: false,
             is_slowed: false,
-            back_off: BackOff::default(),
             divergences: Divergences::default(),
         }
     }
@@ -116,48 +93,31 @@ impl<'a> Driver<'a> {
     /// The driver of a machine whose guest has not started.
     pub fn new(host: &'a mut HostState, machine: AnyMachine, recording: Recording) -> Self {
         let mut settings = host.settings;
-        // A disk that each host stores separately is copied to the backup only together with the state of a running
-        // guest, and checkpoints continue such a state. So the guest starts, but is paused before its first
-        // instruction.
-        let copies = host.backends.disk.as_ref().is_some_and(|disk| disk.takes_a_copy()) || host.takes_checkpoints();
-        let starts_paused = copies && !settings.start_alone;
-        settings.start_alone |= copies;
+        let config = coordination::config(host);
+        let coordinator = Coordinator::new(config, settings.start_alone);
+        settings.start_alone |= config.needs_transfer;
         let protocol = Primary::new(host.me.clone(), settings);
-        if starts_paused {
+        if coordinator.starts_paused() {
             recording.events.control(Control::Pause);
         }
-        let role = PrimaryRole { starts_paused, ..PrimaryRole::new(Some(machine), recording) };
+        let role = PrimaryRole::new(coordinator, Some(machine), recording);
         Self::with(host, Box::new(protocol), role)
     }
 
     /// The driver of a machine that has just gone live on this host.
-    pub fn survivor(host: &'a mut HostState, protocol: Box<Primary>) -> Result<Self, PairError> {
+    pub fn survivor(host: &'a mut HostState, protocol: Box<Primary>, takeover: Takeover) -> Result<Self, PairError> {
         let recording = host.guest.as_ref().and_then(Guest::recording).cloned().expect("the guest runs here");
-        host.let_out_durable();
+        let has_mixed_hosts = host.control.settings().has_mixed_hosts;
+        let coordinator = Coordinator::survivor(coordination::config(host), &protocol, takeover, has_mixed_hosts);
+        host.backends.set_durable(coordinator.output_limit(host.stored()));
         // Go live before the protocol releases outputs, so that all of them are in their queues.
         host.backends.go_live(protocol.common().generation, Protection::HeldFrom(0))?;
         host.control.set_live(true);
         host.operate();
-        let needs_snapshot = host.machine_log.as_ref().is_some_and(HostLog::is_cut);
-        let wants_snapshot = protocol.common().is_verified() || host.control.settings().has_mixed_hosts;
-        let mut driver = Self::with(
-            host,
-            protocol,
-            PrimaryRole {
-                needs_snapshot,
-                wants_snapshot,
-                follows_cut: needs_snapshot,
-                ..PrimaryRole::new(None, recording)
-            },
-        );
+        let mut driver = Self::with(host, protocol, PrimaryRole::new(coordinator, None, recording));
         let missing = driver.host.guest.as_mut().and_then(|guest| guest.since_checkpoint.take());
         if let (Some(missing), Some(vm), Phase::Protected) = (missing, driver.host.vm(), driver.protocol.phase()) {
             driver.begin_source(0, vm, Some(missing));
-        }
-        // The old role did not handle what the writer of the machine log has reported.
-        driver.stall_or_resume();
-        if let Some(fenced) = driver.host.machine_log.as_ref().and_then(|log| log.progress().fenced) {
-            driver.inputs.push_back(Input::Fenced { newer: fenced.newer });
         }
         if driver.host.connection.is_none() {
             // It may have failed while the roles changed, which the old role did not report.
@@ -166,19 +126,12 @@ impl<'a> Driver<'a> {
         Ok(driver)
     }
 
-    /// Begins the pending transfer if the guest runs here. A guest that pauses for a switch would take the request for
-    /// its state with it.
-    fn begin_transfer(&mut self) {
-        self.allow_early_writes();
-        if self.role.transfer_to_come.is_none() || self.role.leaves || self.join_waits_for().is_some() {
-            return;
+    /// Lets a new backup prepare its machine. The coordinator says when the state follows.
+    fn announce_transfer(&mut self) -> Result<(), PairError> {
+        if let Some(guest) = &self.host.guest {
+            self.send(Message::Transfer(encode_boot(&guest.boot)?.into()));
         }
-        let Some(vm) = self.host.vm() else { return };
-        let Some(transfer) = self.role.transfer_to_come.take() else { return };
-        self.role.back_off.joins(Instant::now());
-        // If there is an earlier transfer, it was complete. End it before the next one begins.
-        drop(self.role.source.take());
-        self.begin_source(transfer, vm, None);
+        Ok(())
     }
 
     /// The image of a guest that runs alone after the loss of its backup is the only current one. Its metadata must
@@ -208,7 +161,7 @@ impl<'a> Driver<'a> {
     }
 
     fn start_guest(&mut self) -> Result<(), PairError> {
-        self.host.let_out_durable();
+        self.host.backends.set_durable(self.role.coordinator.output_limit(self.host.stored()));
         let Some(machine) = self.role.unstarted.take() else { return Ok(()) };
         let generation = self.protocol.common().generation;
         let protection =
@@ -219,11 +172,9 @@ impl<'a> Driver<'a> {
         let tap = self.host.control.tap(&machine, None)?;
         self.host.guest = Some(Guest::live_with(machine, tap, self.role.recording.clone(), self.host.environment())?);
         self.host.operate();
+        self.notify(Event::GuestRuns);
         // A backup may have connected while the machine log began.
-        match self.role.transfer_to_come {
-            Some(transfer) => self.perform(Action::BeginTransfer { transfer }),
-            None => Ok(()),
-        }
+        if self.protocol.phase() == Phase::Transferring { self.announce_transfer() } else { Ok(()) }
     }
 
     fn on_logged(&mut self) -> Result<(), PairError> {
@@ -261,8 +212,8 @@ impl<'a> Driver<'a> {
                 let Some(transfer) = self.role.source.as_ref().map(|source| source.transfer) else { return Ok(()) };
                 // Append the entries from before the cut first: they belong to the time without a backup.
                 self.on_logged()?;
-                // A backup must not lack entries that the storage nodes lack, too.
-                self.feed_when_durable(entries, Input::Captured { transfer, entries, rest: bytes.into() })
+                self.notify(Event::Captured { transfer, entries, rest: bytes.into() });
+                self.coordinate()
             }
             Sent::Failed(error) => {
                 tracing::warn!(error = &error as &dyn std::error::Error, "cannot send the state to the new backup");
@@ -285,10 +236,8 @@ impl<'a> Driver<'a> {
             }
             guest.ended = Some(reason);
         }
-        // The last outputs leave when they are durable.
-        let holds = self.host.machine_log.as_ref().is_some_and(HostLog::holds_outputs);
-        let end = if holds { self.role.recording.outgoing.next() } else { 0 };
-        self.feed_when_durable(end, Input::GuestEnded)?;
+        self.notify(Event::GuestEnded { entries: self.role.recording.outgoing.next() });
+        self.coordinate()?;
         // If this ended a transfer, entries after its cut are free now, and the copy of the log needs them.
         self.on_logged()
     }
@@ -321,6 +270,7 @@ impl RoleDriver for Driver<'_> {
     }
 
     fn perform(&mut self, action: Action) -> Result<(), PairError> {
+        self.role.coordinator.on_action(&action);
         match action {
             Action::Send(mut envelope) => {
                 // The protocol knows the clock of its last tick, which is old if the guest has been idle.
@@ -358,23 +308,18 @@ impl RoleDriver for Driver<'_> {
                 self.host.backends.set_protection(Protection::Unprotected);
                 self.record_generation();
             }
-            Action::Release { below } => self.host.backends.release(self.host.released(below)),
+            Action::Release { below } => self.host.backends.release(self.role.coordinator.release_limit(below)),
             Action::Hold => self.host.backends.hold(),
-            Action::Stall | Action::Resume => self.stall_or_resume(),
+            // The coordinator combines these with the other reasons to stall.
+            Action::Stall | Action::Resume => {}
             Action::SlowDown { per_mille } => self.role.recording.events.set_slow_down(per_mille.into()),
             Action::Ask(question) => self.host.arbiter_client.ask(question),
-            Action::StopGuest if self.role.leaves => self.host.operations.push_front(Operation::Stop),
-            Action::StopGuest => self.role.recording.events.force_stop(),
-            Action::BeginTransfer { transfer } => {
-                if let Some(guest) = &self.host.guest {
-                    self.send(Message::Transfer(encode_boot(&guest.boot)?.into()));
-                }
-                self.role.transfer_to_come = Some(transfer);
-                self.begin_transfer();
+            Action::StopGuest if !self.role.coordinator.accepts_operations() => {
+                self.host.operations.push_front(Operation::Stop)
             }
+            Action::StopGuest => self.role.recording.events.force_stop(),
+            Action::BeginTransfer { .. } => self.announce_transfer()?,
             Action::EndTransfer => {
-                self.role.transfer_to_come = None;
-                self.role.when_durable.retain(|(_, input)| !matches!(input, Input::Captured { .. }));
                 if let Some(source) = self.role.source.take() {
                     // Drop first: after that nothing more is held for that backup, and the held outputs may leave.
                     drop(source);
@@ -383,12 +328,7 @@ impl RoleDriver for Driver<'_> {
                     self.host.backends.set_protection(Protection::Unprotected);
                 }
             }
-            Action::SwitchGuest => {
-                // The guest leaves these `HostEvents` with this control event, so later operations on them would be
-                // lost.
-                self.role.leaves = true;
-                self.park_for_switch();
-            }
+            Action::SwitchGuest => self.park_for_switch(),
             Action::NoSwitch(why) => {
                 tracing::warn!("no switch: {why}");
                 if let Some(reply) = self.role.switch.take() {
@@ -434,14 +374,22 @@ impl RoleDriver for Driver<'_> {
         if self.host.control.is_shutting_down() && self.host.connection.is_some() {
             self.feed(Input::Disconnected)?;
         }
+        if self.host.control.starts_alone() {
+            self.notify(Event::StartAlone);
+            if let Some(claim) = self.protocol.start_alone() {
+                self.perform(claim)?;
+            }
+        }
         self.retry_last_report()?;
+        self.coordinate()?;
         self.gather();
-        self.allow_early_writes();
         // Report which outputs have left through the network. The console does not matter: its clients count bytes, and
         // get missing output from the other host.
         let below = self.host.backends.network.as_ref().map_or(u64::MAX, |port| port.left_below());
         if below > self.protocol.common().left {
             self.feed(Input::Left { below })?;
+            // That may have admitted a new backup.
+            self.coordinate()?;
         }
         if let Some(disk) = &self.host.backends.disk {
             disk.executed(self.protocol.common().executed);
@@ -451,20 +399,11 @@ impl RoleDriver for Driver<'_> {
         {
             source.acknowledged(self.protocol.acked());
         }
-        let starts_alone = self.host.control.starts_alone();
-        if starts_alone && let Some(claim) = self.protocol.start_alone() {
-            self.perform(claim)?;
-        }
-        if self.role.starts_paused && (starts_alone || self.protocol.phase() == Phase::Protected) {
-            self.role.starts_paused = false;
-            self.role.recording.events.control(Control::Resume);
-        }
         if self.host.operations.contains(&Operation::Stop) {
             // A guest that hangs never pauses for its switch.
             self.role.recording.events.stop_if_stuck();
         }
-        // During a switch the operators' requests wait. They are carried out on the host where the guest continues.
-        while !self.role.leaves
+        while self.role.coordinator.accepts_operations()
             && let Some(operation) = self.host.operations.pop_front()
         {
             match operation.control() {
@@ -500,20 +439,28 @@ impl RoleDriver for Driver<'_> {
                     guest.mode = Mode::Recording(recording.clone());
                 }
                 (self.role.recording, self.role.snapshots) = (recording, None);
-                // The protocol may have stalled the log that the guest left.
-                self.stall_or_resume();
                 self.host.operate();
                 // If the arbiter is still being asked, outputs are on hold, and this does not end the hold.
                 self.host.backends.go_live(self.protocol.common().generation, Protection::Unprotected)?;
-                self.role.leaves = false;
-                self.begin_transfer();
+                self.notify(Event::GuestRuns);
                 Ok(())
             }
         }
     }
 
     fn on_log(&mut self, news: News) -> Result<(), PairError> {
-        self.on_machine_log(news)
+        match news {
+            News::Ready(log) => {
+                if let Some(machine_log) = &mut self.host.machine_log {
+                    machine_log.write(log);
+                }
+                self.start_guest()
+            }
+            News::Fenced(fenced) => self.feed(Input::Fenced { newer: fenced.newer }),
+            News::Failed(error) => Err(error.into()),
+            // The coordinator observes the progress, and only a host that takes the machine over asks for the others.
+            News::Progress(_) | News::Snapshot(..) | News::Entries(_) => Ok(()),
+        }
     }
 
     fn on_accepted(&mut self, connection: Connection) -> Result<(), PairError> {
@@ -541,10 +488,9 @@ impl RoleDriver for Driver<'_> {
         // Without a backup, nothing else takes entries that nobody awaits. The machine log needs them, too.
         self.on_logged()?;
         self.host.backends.disk.iter().for_each(|disk| disk.remind());
-        self.tend_machine_log();
-        self.tend_cut()?;
-        self.request_awaited_entry();
-        self.begin_transfer();
+        self.host.machine_log.iter_mut().for_each(HostLog::send_if_due);
+        self.pace();
+        self.notify(Event::Refresh(self.sample()));
         // If another host has taken over the image, this host has lost, whatever the protocol knows.
         match self.host.backends.disk.as_ref().and_then(|disk| disk.lost()) {
             Some(newer) => self.feed(Input::Fenced { newer }),
@@ -554,7 +500,7 @@ impl RoleDriver for Driver<'_> {
 
     fn report(&mut self) {
         let progress = self.role.source.as_ref().map(Source::status);
-        let join_waits_for = self.join_waits_for();
+        let join_waits_for = self.waits_for();
         self.host.control.set_snapshot_status(self.role.snapshots.as_ref().map(SnapshotThread::status));
         super::report::primary(self.host, &self.protocol, progress, join_waits_for);
     }

@@ -15,6 +15,7 @@ use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_machine::os::task;
 use lockstep_machine::stock;
 use lockstep_replication::claim::Answer;
+use lockstep_replication::cut::Takeover;
 use lockstep_replication::message::{self, Envelope, Message, Operation, Refusal};
 use lockstep_replication::output_gate::Gated;
 use lockstep_replication::{Identity, Method, Pairing, ReleaseOn, Settings, StopReason};
@@ -176,18 +177,9 @@ impl HostState {
         }
     }
 
-    /// Outputs that wait for the machine log may leave as far as it is durable.
-    pub fn let_out_durable(&self) {
-        if let Some(log) = &self.machine_log {
-            self.backends.set_durable(if log.holds_outputs() { log.durable() } else { u64::MAX });
-        }
-    }
-
-    /// The entries whose outputs may leave when the protocol releases those below this number.
-    pub fn released(&self, below: u64) -> u64 {
-        let for_the_log = self.machine_log.as_ref().is_some_and(|log| log.release_on() == ReleaseOn::Quorum);
-        // Not all: the guest is protected.
-        if for_the_log { u64::MAX - 1 } else { below }
+    /// A write quorum of the machine log has the entries below this number.
+    pub fn stored(&self) -> u64 {
+        self.machine_log.as_ref().map_or(0, HostLog::durable)
     }
 
     /// Stops this host if its operator wants that, and it waits for storage nodes or an arbiter that do not answer.
@@ -328,7 +320,7 @@ pub(super) fn refuse(mut connection: Connection, refusal: Refusal) {
 /// What follows when a driver returns.
 pub(super) enum NextRole {
     /// This host is the primary now.
-    Primary(Box<lockstep_replication::primary::Primary>),
+    Primary(Box<lockstep_replication::primary::Primary>, Takeover),
     /// This host is a backup now.
     Backup(Box<lockstep_replication::backup::Backup>),
     /// The protocol has stopped this host; [`HostState::stopped`] has the reason.

@@ -446,13 +446,11 @@ impl HostEvents {
         self.reprogrammed.notify_all();
     }
 
-    /// Ends the [`wait`](Self::wait) of a paused machine once, without an event.
+    /// Makes the vCPU thread look for a command once, whether the guest runs, waits or is paused.
     #[doc(hidden)]
-    pub fn wake_if_paused(&self) {
-        if self.paused() {
-            // `take_control` finds no command, and clears this.
-            self.raise(|state| state.due.control = true);
-        }
+    pub fn interrupt(&self) {
+        // `take_control` finds none, and clears this.
+        self.raise(|state| state.due.control = true);
     }
 
     /// Whether the machine is paused.

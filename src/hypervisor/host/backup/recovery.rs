@@ -22,6 +22,9 @@ impl Driver<'_> {
             News::Snapshot(file, SnapshotRecord { skip_bytes, .. }) => {
                 self.load_snapshot(&file)?;
                 self.role.skip_bytes = skip_bytes as usize;
+                if self.host.machine_log.as_ref().is_some_and(HostLog::is_snapshot_doubtful) {
+                    self.role.takeover.distrust_snapshot();
+                }
                 Ok(())
             }
             News::Entries(batch) => self.on_recovered(batch),
@@ -47,10 +50,7 @@ impl Driver<'_> {
 
     /// The storage nodes had these entries, and this host did not.
     fn on_recovered(&mut self, batch: machine_log::Batch) -> Result<(), PairError> {
-        // What follows a cut has no snapshot here, so none of its outputs has left.
-        if self.role.skipped_to.is_some() || batch.bytes == CUT {
-            self.role.skipped_to = Some(batch.end());
-            self.host.machine_log.iter_mut().for_each(HostLog::await_snapshot);
+        if !self.role.takeover.on_batch(batch.end(), batch.bytes == CUT) {
             return Ok(());
         }
         let (skip, next) = (std::mem::take(&mut self.role.skip_bytes), self.role.stream.decoder().entries());
@@ -63,7 +63,7 @@ impl Driver<'_> {
 
     /// This host has the whole log, and writes it from now on.
     fn on_log_ready(&mut self, log: MachineLog) -> Result<(), PairError> {
-        let entries = self.role.skipped_to.unwrap_or(self.role.stream.decoder().entries());
+        let entries = self.role.takeover.skipped_to().unwrap_or(self.role.stream.decoder().entries());
         let Some(machine_log) = &mut self.host.machine_log else { return Ok(()) };
         let next = machine_log.write(log);
         if next != entries {

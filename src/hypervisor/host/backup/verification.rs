@@ -67,8 +67,9 @@ impl Driver<'_> {
     /// first new entry.
     pub(super) fn continue_log(&mut self) -> Result<u64, PairError> {
         self.on_replay_news()?;
-        let entries = self.role.skipped_to.unwrap_or(self.role.stream.decoder().entries());
-        if self.role.skipped_to.is_none() && !self.verified_log().is_some_and(|log| log.has_diverged()) {
+        let entries = self.role.takeover.skipped_to().unwrap_or(self.role.stream.decoder().entries());
+        let has_diverged = self.verified_log().is_some_and(|log| log.has_diverged());
+        if !self.role.takeover.on_live(has_diverged) {
             return Ok(entries);
         }
         tracing::warn!("cut the log: the guest goes on without the entries from number {entries} on");

@@ -116,7 +116,7 @@ pub struct HostLog {
     recovery: watch::Sender<Recovery>,
     /// When the last recovery began, until somebody has asked how long it took.
     recovering_since: Option<Instant>,
-    cut: cut::Cut,
+    cut: watch::Sender<cut::Findings>,
 }
 
 /// How far the recovery of a machine is.
@@ -159,18 +159,13 @@ impl HostLog {
             sent_at: Instant::now(),
             recovery: watch::Sender::default(),
             recovering_since: None,
-            cut: cut::Cut::default(),
+            cut: watch::Sender::default(),
         }
     }
 
     /// What outputs wait for.
     pub fn release_on(&self) -> ReleaseOn {
         self.release_on
-    }
-
-    /// Whether outputs wait until their entries are [durable](Self::durable).
-    pub(super) fn holds_outputs(&self) -> bool {
-        self.release_on != ReleaseOn::Backup || self.is_cut()
     }
 
     fn start<F>(&mut self, work: impl FnOnce(Arc<Catalogue>, String, mpsc::Sender<News>) -> F)
@@ -239,9 +234,8 @@ impl HostLog {
                 None => {
                     let (file, record) = persist(|| newest_snapshot(&access, end, &recovery)).await?;
                     let entry = record.entry;
-                    if persist(|| cut::restore_may_meet_cut(&log, entry)).await? {
-                        cut.send_replace(Some(cut::Wait::Snapshot));
-                    }
+                    let is_doubtful = persist(|| cut::restore_may_meet_cut(&log, entry)).await?;
+                    cut.send_modify(|findings| findings.is_snapshot_doubtful = is_doubtful);
                     let _ = steps.send(News::Snapshot(file, record)).await;
                     entry
                 }
@@ -383,7 +377,7 @@ impl HostLog {
 
     /// Entries below this number are durable.
     pub fn durable(&self) -> u64 {
-        self.progress().durable.filter(|_| !self.is_cut()).unwrap_or(0)
+        self.progress().durable.unwrap_or(0)
     }
 
     /// What the writer has reached. It changes only with [`News`], so that the protocol and the output gates agree.

@@ -21,7 +21,7 @@ impl Driver<'_> {
 
     /// Outputs of entries below this number wait neither for the backup nor for the nodes.
     fn released(&self) -> u64 {
-        let log = self.host.machine_log.as_ref().filter(|log| log.holds_outputs());
-        self.host.released(self.protocol.acked()).min(log.map_or(u64::MAX, |log| log.durable()))
+        let coordinator = &self.role.coordinator;
+        coordinator.release_limit(self.protocol.acked()).min(coordinator.output_limit(self.host.stored()))
     }
 }
