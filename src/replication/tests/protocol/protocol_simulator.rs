@@ -15,7 +15,7 @@ use crate::simulated::Broken;
 use crate::simulated::world::{InjectedBug, World};
 use std::collections::BTreeMap;
 
-fn from_environment(name: &str) -> Option<u64> {
+pub fn from_environment(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name}={value} is no number")))
 }
 
