@@ -1,6 +1,7 @@
 //! The catalogue of a store: its nodes, its volumes with their chains, and the logs of virtual machines with their
 //! nodes. The arbiter holds it as one value, which only changes by compare-and-set.
 
+mod withdrawal;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -13,8 +14,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::chain::config::{Config, Member, NodeId};
-use crate::chain::node::Standing;
+use crate::chain::config::{Config, NodeId};
 use crate::chain::snapshots::{MAX_NAME, Snapshots, is_name};
 use crate::chain::storage::BLOCK_BYTES;
 use crate::clock::random;
@@ -87,15 +87,24 @@ pub struct VolumeRecord {
 }
 
 impl VolumeRecord {
-    /// The nodes that the volume waits for: it answers no request until one of them is back, or more if it has over
-    /// three nodes. `states` has the nodes that answer. Empty: the volume works, will do so by itself, or has no copy.
+    /// The nodes that the volume waits for: it answers no request until one of them is back. `states` has the nodes that
+    /// answer. Empty: the volume works, will do so by itself, or has no copy.
     pub fn awaited_nodes(&self, states: &BTreeMap<NodeId, NodeState>) -> Vec<NodeId> {
-        let standing = |node| Some(states.get(&node)?.volumes.get(&self.number)?.status.standing);
-        let serves = |member: &Member| standing(member.node).and_then(Standing::since) == Some(member.since);
-        match self.chain.members.iter().any(|member| member.complete && serves(member)) {
-            true => Vec::new(),
-            false => self.chain.awaited(&self.nodes, |node| states.contains_key(&node)),
+        let copies = self.chain.members.iter().filter(|member| member.complete).map(|member| member.node);
+        if copies.clone().any(|node| states.contains_key(&node)) { Vec::new() } else { copies.collect() }
+    }
+
+    /// What is left to do when the disks of all complete members are lost. A node that has left the chain keeps its
+    /// copy, which can be recovered `in_cluster`.
+    #[doc(hidden)]
+    pub fn last_resort(&self, name: &str, in_cluster: bool) -> String {
+        if !in_cluster || self.nodes.iter().all(|node| self.chain.member(*node).is_some()) {
+            return format!("run `lockstep volume delete --force {name}`, and import a backup");
         }
+        format!(
+            "another host may still have an older copy: shut all machines but that one down, and run `lockstep cluster \
+             recover --accept-incomplete {name}` there"
+        )
     }
 }
 

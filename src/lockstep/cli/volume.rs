@@ -399,16 +399,18 @@ fn advice(name: &str, volume: &VolumeRecord, states: &BTreeMap<NodeId, NodeState
     if let Some(node) = volume.chain.head().filter(|_| volume.chain.copies() == 0) {
         return format!(
             "the last copy was on a disk that node {node} has lost. If you find it: stop the node, run `lockstep store \
-             --remove {node}`, and start it with that disk. Otherwise: lockstep volume delete --force {name}\n"
+             --remove {node}`, and start it with that disk. Otherwise, {}\n",
+            volume.last_resort(name, lockstep_transport::roster::known().is_some())
         );
     }
     let awaited = volume.awaited_nodes(states);
     // To replace the disk of such a node would give up the newest data.
-    if !awaited.is_empty() && !volume.chain.members.iter().any(|it| it.complete && states.contains_key(&it.node)) {
-        return format!("the volume waits for node {}: no other has its newest data\n", alternatives(&awaited));
+    if !awaited.is_empty() {
+        return format!(
+            "the volume waits for node {}: no other has its newest data. Start it\n",
+            alternatives(&awaited)
+        );
     }
-    let waits = (!awaited.is_empty())
-        .then(|| format!("the volume waits for node {}: too few of its nodes answer\n", alternatives(&awaited)));
     let silent = volume.nodes.iter().filter(|node| !states.contains_key(node));
     let line = |node| {
         format!(
@@ -416,7 +418,7 @@ fn advice(name: &str, volume: &VolumeRecord, states: &BTreeMap<NodeId, NodeState
              {node}` and an empty directory\n"
         )
     };
-    waits.into_iter().chain(silent.map(line)).collect()
+    silent.map(line).collect()
 }
 
 fn alternatives(nodes: &[NodeId]) -> String {

@@ -77,20 +77,6 @@ impl Config {
         Some(Config { epoch: self.epoch + 1, members, blocks: self.blocks })
     }
 
-    /// The silent nodes that the volume waits for if no complete member serves it. `nodes` are those that shall keep it.
-    ///
-    /// Every complete member has all that was flushed, so one of them must answer. If another one is silent, most of
-    /// the nodes must answer too: a node that is alone may be the one that is cut off.
-    pub(crate) fn awaited(&self, nodes: &[NodeId], answers: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
-        let complete = self.members.iter().filter(|member| member.complete).map(|member| member.node);
-        let silent_copies: Vec<NodeId> = complete.filter(|node| !answers(*node)).collect();
-        if silent_copies.is_empty() || silent_copies.len() == self.copies() {
-            return silent_copies;
-        }
-        let silent: Vec<NodeId> = nodes.iter().copied().filter(|node| !answers(*node)).collect();
-        if 2 * silent.len() < nodes.len() { Vec::new() } else { silent }
-    }
-
     /// All members but this node.
     pub fn others(&self, node: NodeId) -> impl Iterator<Item = NodeId> {
         self.members.iter().map(|member| member.node).filter(move |other| *other != node)

@@ -158,6 +158,8 @@ impl Manager {
         // leave the volume to the last one, which may not come back.
         if !is_served {
             let node = source.filter(|_| broken_ns >= self.recovery_delay_ns(now, config))?;
+            // The other copies leave the chain, so a source that has just died again would take the volume with it.
+            self.fresh(now, node)?;
             let reason = if members.is_empty() { Reason::Created(node) } else { Reason::Recovered(node) };
             return Some((vec![Member { node, since, complete: true }], reason));
         }
@@ -312,10 +314,19 @@ impl Manager {
 
     /// How long the volume must have had a source before it starts from that disk, ns.
     fn recovery_delay_ns(&self, now: u64, config: &Config) -> u64 {
+        if !self.misses_a_copy(now, config) {
+            return 0;
+        }
         // A silent member may only be cut off, and have writes that were not flushed. If it reaches the arbiter, it
         // must be first: this is longer than any `delay_ns`, and the time that it takes to miss the others.
-        let is_silent = |member: &Member| member.complete && self.recent(now, member.node).is_none();
-        if config.members.iter().any(is_silent) { (self.nodes.len() as u64 + 1) * self.patience_ns / 2 } else { 0 }
+        let for_members = (self.nodes.len() as u64 + 1) * self.patience_ns / 2;
+        // If all have restarted, the larger side of a partition is first.
+        let silent = self.nodes.iter().filter(|node| self.recent(now, **node).is_none()).count();
+        for_members + silent.saturating_sub(1) as u64 * self.patience_ns
+    }
+
+    fn misses_a_copy(&self, now: u64, config: &Config) -> bool {
+        config.members.iter().any(|member| member.complete && self.recent(now, member.node).is_none())
     }
 
     /// A report that shows which disk the node has. It may have been replaced since an older one.
@@ -324,10 +335,11 @@ impl Manager {
     }
 
     /// The node whose disk the volume starts from: a new volume, or one whose complete members have all restarted or
-    /// are silent. Each of them has every change that was flushed. The one with the newest record has the most.
+    /// are silent. Each of them has every change that was flushed, so one is enough. The one with the newest record has
+    /// the most.
     fn source(&self, now: u64, config: &Config) -> Option<NodeId> {
         let Some(head) = config.members.first() else {
-            return self.nodes.iter().copied().find(|node| self.reports.of(*node).is_some());
+            return self.nodes.iter().copied().find(|node| self.fresh(now, *node).is_some());
         };
         let last = |member: &Member| {
             let status = self.recent(now, member.node)?;
@@ -337,17 +349,15 @@ impl Manager {
             // See `Config::without_disk`. A new disk has got no record since, so one with records is the lost one.
             return last(head).filter(|(_, last)| *last > Version::ZERO).map(|(node, _)| node);
         }
-        let answers = |node| self.recent(now, node).is_some();
-        if !config.awaited(&self.nodes, answers).is_empty() {
-            return None;
-        }
-        let copies = config.members.iter().filter(|member| member.complete && answers(member.node));
+        let copies = config.members.iter().filter(|member| member.complete && self.recent(now, member.node).is_some());
         let lasts: Option<Vec<_>> = copies.map(last).collect();
         let (source, last) = lasts?.into_iter().max_by_key(|(_, last)| *last)?;
         // Every client begins with a change that is flushed. If only other nodes have records, this disk is a new one,
         // and the volume would start empty.
-        let is_new = last == Version::ZERO && self.reports.all().any(|status| status.last > Version::ZERO);
-        if is_new { None } else { Some(source) }
+        let others_have_records = self.reports.all().any(|status| status.last > Version::ZERO);
+        // A silent one may have them too. This manager's own node would have left the chain if its disk were new.
+        let is_unproven = self.me != Some(source) && self.misses_a_copy(now, config);
+        if last == Version::ZERO && (others_have_records || is_unproven) { None } else { Some(source) }
     }
 }
 
@@ -409,6 +419,31 @@ mod tests {
             Some((now, manager.propose(now, &config)?))
         });
         assert_eq!(proposed, Some((24, Config::parse(8, "2@8").unwrap())));
+    }
+
+    #[test]
+    fn a_copy_without_records_starts_a_volume_alone_only_by_its_own_manager() {
+        let config = Config::parse(7, "1@2 2@2").unwrap();
+        let starts = [1, 3].map(|me| {
+            let mut manager = Manager::on_node(me, 0, vec![1, 2, 3], 12);
+            (0..100).any(|now| {
+                manager.on_status(now, 1, Status { last: Version::ZERO, ..status(7, 0) });
+                manager.propose(now, &config).is_some()
+            })
+        });
+        assert_eq!(starts, [true, false]);
+    }
+
+    #[test]
+    fn a_volume_is_not_left_to_a_node_that_has_died_again_during_the_wait() {
+        let config = Config::parse(7, "1@2 2@2 3@2").unwrap();
+        let mut manager = Manager::on_node(1, 0, vec![1, 2, 3], 12);
+        let proposed = (0..100).find_map(|now| {
+            manager.on_status(now, 1, status(7, 4));
+            manager.on_status(now.min(18), 2, status(7, 5));
+            manager.propose(now, &config)
+        });
+        assert_eq!(proposed, Some(Config::parse(8, "1@8").unwrap()));
     }
 
     #[test]

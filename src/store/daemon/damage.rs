@@ -79,8 +79,8 @@ async fn replace(
     };
     let remedy = match needed(&newest.catalogue, &states(&newest.catalogue, &record.address).await, *me) {
         Some(ref needed @ Needed::Volume(ref name)) => format!(
-            "{needed}. Start one that has it, and then this one. If there is none: `lockstep volume delete --force \
-             {name}`, start this node, and import a backup"
+            "{needed}. Start one that has it, and then this one. If there is none, {}",
+            newest.catalogue.volumes[name].last_resort(name, lockstep_transport::roster::known().is_some())
         ),
         Some(ref needed @ Needed::Log(_)) if names.contains(&LOGS) => {
             format!("{needed}. Start them, and then this one")

@@ -377,9 +377,12 @@ impl Shared {
 
     /// Keeps the volumes of each catalogue whose exports are renewed, until the store fails.
     async fn follow_volumes(self: &Arc<Self>, mut exported: watch::Receiver<Arc<Numbered>>) -> DaemonError {
+        // The catalogue forgets them when another host takes the volume.
+        let mut withdrawn = BTreeSet::new();
         loop {
             let newest = exported.borrow_and_update().clone();
-            if let Err(error) = self.keep_volumes(&newest).await {
+            withdrawn.extend(newest.catalogue.withdrawals(self.me));
+            if let Err(error) = self.keep_volumes(&newest, &withdrawn).await {
                 return error;
             }
             self.served.send_replace(newest.number);
@@ -388,8 +391,8 @@ impl Shared {
     }
 
     /// Starts and ends the tasks of volumes, and deletes the data of deleted ones.
-    async fn keep_volumes(self: &Arc<Self>, newest: &Numbered) -> Result<(), DaemonError> {
-        let own = |volume: &&VolumeRecord| volume.nodes.contains(&self.me);
+    async fn keep_volumes(self: &Arc<Self>, newest: &Numbered, withdrawn: &BTreeSet<u64>) -> Result<(), DaemonError> {
+        let own = |volume: &&VolumeRecord| volume.nodes.contains(&self.me) && !withdrawn.contains(&volume.number);
         let wanted: BTreeMap<u64, &VolumeRecord> =
             newest.catalogue.volumes.values().filter(own).map(|volume| (volume.number, volume)).collect();
         for volume in wanted.values() {

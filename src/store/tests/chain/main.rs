@@ -3,6 +3,7 @@
 mod disk;
 mod history;
 mod links;
+mod liveness;
 mod model;
 mod network;
 mod power;

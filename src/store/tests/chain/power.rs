@@ -84,7 +84,7 @@ fn a_volume_waits_while_only_old_copies_are_back() {
 }
 
 #[test]
-fn a_current_copy_waits_for_a_second_node_which_may_be_an_old_one() {
+fn one_current_copy_is_enough_and_an_old_one_follows_it() {
     for seed in seeds(3) {
         let (mut world, old, [current, late]) = loaded(seed, &[]);
         world.cut_power(old);
@@ -93,7 +93,7 @@ fn a_current_copy_waits_for_a_second_node_which_may_be_an_old_one() {
         world.cut_power(late);
         world.switch_on(current);
         world.run_for(15 * SECOND);
-        assert_eq!(world.restarts(), 0, "seed {seed}");
+        assert_eq!(world.restarts(), 1, "seed {seed}");
         world.switch_on(old);
         world.run_for(13 * SECOND);
         assert_eq!((world.register.head(), world.register.copies()), (Some(current), 2), "seed {seed}");

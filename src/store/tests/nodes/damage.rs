@@ -18,7 +18,7 @@ async fn open(known: &Known) -> ChainVolume {
 }
 
 /// Three nodes, of which these have the volume `v` with [`DATA`].
-fn with_volume(runtime: &Runtime, nodes: &'static [u64]) -> (Store, Known) {
+pub fn with_volume(runtime: &Runtime, nodes: &'static [u64]) -> (Store, Known) {
     let store = Store::start();
     let known = runtime.block_on(store.known());
     runtime.block_on(async {

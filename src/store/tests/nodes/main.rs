@@ -10,3 +10,4 @@ mod machine_logs;
 mod snapshots;
 mod store;
 mod volumes;
+mod withdrawal;

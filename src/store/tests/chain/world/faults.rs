@@ -10,7 +10,8 @@ use super::{ARBITER, BLOCKS, Bug, CALM, FIRST_CLIENT, MAX_BLOCKS, MS, NODES, Wha
 use crate::disk::Disk;
 
 impl World {
-    pub(super) fn start(&mut self, id: NodeId) {
+    /// Starts a node, unless it runs.
+    pub fn start(&mut self, id: NodeId) {
         let (now, ids, blocks) = (self.clock(id), self.ids(), self.blocks());
         let node = self.nodes.get_mut(&id).unwrap();
         if node.node.is_some() {

@@ -1,9 +1,9 @@
 //! The manager of each node, as the daemon runs it: it reports, hears the others, and changes the register.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_store::chain::config::NodeId;
-use lockstep_store::chain::manager::{Manager, PATIENCE_NS};
+use lockstep_store::chain::manager::{Manager, PATIENCE_NS, Reason};
 use lockstep_store::chain::node::Status;
 
 use super::released::ReleasedManager;
@@ -23,6 +23,8 @@ pub(super) struct Managing {
     reported: Option<(Status, u64)>,
     /// When the register is read next.
     reads_at: u64,
+    /// When each other node has last reported.
+    heard_at: BTreeMap<NodeId, u64>,
 }
 
 impl Managing {
@@ -31,7 +33,7 @@ impl Managing {
             true => Kind::Released(ReleasedManager::new(now, nodes, PATIENCE_NS)),
             false => Kind::Present(Manager::on_node(me, now, nodes, PATIENCE_NS)),
         };
-        Managing { manager, is_busy: false, reported: None, reads_at: 0 }
+        Managing { manager, is_busy: false, reported: None, reads_at: 0, heard_at: BTreeMap::new() }
     }
 
     pub fn set_spare_room(&mut self, nodes: &BTreeSet<NodeId>) {
@@ -45,6 +47,7 @@ impl Managing {
 impl World {
     pub(super) fn manage(&mut self, id: NodeId) {
         let (now, reaches_arbiter) = (self.clock(id), self.network.works(id, ARBITER));
+        let nodes = self.nodes.len() as u64;
         let simulated = self.nodes.get_mut(&id).unwrap();
         let (Some(node), Some(managing)) = (&simulated.node, &mut simulated.managing) else { return };
         if simulated.sickness.is_noticed {
@@ -57,6 +60,14 @@ impl World {
         }
         let next = match &mut managing.manager {
             _ if managing.is_busy => None,
+            Kind::Present(manager) if self.of_0_6.contains(&id) => {
+                let answers =
+                    |node| node == id || managing.heard_at.get(&node).is_some_and(|at| now <= at + PATIENCE_NS);
+                let may_recover = chain.members.iter().all(|member| !member.complete || answers(member.node))
+                    || 2 * (1..=nodes).filter(|node| answers(*node)).count() as u64 > nodes;
+                let proposal = manager.decide(now, chain);
+                proposal.filter(|it| may_recover || !matches!(it.reason, Reason::Recovered(_))).map(|it| it.config)
+            }
             Kind::Present(manager) => manager.propose(now, chain),
             Kind::Released(manager) => manager.propose(now, chain),
         };
@@ -98,6 +109,7 @@ impl World {
         let now = self.clock(id);
         let simulated = self.nodes.get_mut(&id).unwrap();
         let (Some(node), Some(managing)) = (&simulated.node, &mut simulated.managing) else { return };
+        managing.heard_at.insert(origin, now);
         match &mut managing.manager {
             Kind::Released(manager) => manager.on_status(now, origin, status),
             Kind::Present(manager) if sender != origin => manager.on_relayed(now, origin, status),

@@ -124,6 +124,8 @@ enum What {
 pub struct World {
     now: u64,
     pub bug: Bug,
+    /// The nodes whose managers follow release 0.6: without a copy, they start a volume only if most nodes answer.
+    pub of_0_6: BTreeSet<NodeId>,
     trace: bool,
     random: Random,
     queue: BinaryHeap<Reverse<(u64, u64)>>,
@@ -175,6 +177,7 @@ impl World {
         let mut world = World {
             now: 0,
             bug: Bug::Nothing,
+            of_0_6: BTreeSet::new(),
             trace,
             random,
             queue: BinaryHeap::new(),

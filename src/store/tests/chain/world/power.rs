@@ -28,6 +28,16 @@ impl World {
         self.later(MS, 1_000 * MS, What::Start(id));
     }
 
+    /// The node loses its power if it runs, and will start with an empty disk.
+    pub fn replace_disk(&mut self, id: NodeId) {
+        self.end_process(id, true);
+        self.nodes.get_mut(&id).unwrap().is_wiped = true;
+    }
+
+    pub fn runs(&self, id: NodeId) -> bool {
+        self.nodes[&id].node.is_some()
+    }
+
     /// The newest record on the disk of a node.
     pub fn last_record(&self, id: NodeId) -> Version {
         self.nodes[&id].disk.contents().last
