@@ -30,10 +30,10 @@ use super::housekeeping::Housekeeping;
 use super::images::{Images, Root};
 use super::lan::Interfaces;
 use super::presence::Presence;
-use super::process_table::{ProcessTable, ProcessTableError, running_command};
+use super::process_table::{ProcessTable, ProcessTableError};
 use super::reconciler::{Action, What, host_record, reconcile};
 use super::routes::Routes;
-use super::shutdown::{self, Shutdown, Stage};
+use super::shutdown::{self, OwnNode, Shutdown, Stage};
 use super::{ingress, plug};
 use crate::files::space::AgentSpace;
 use crate::local_system::shutdown::has_begun;
@@ -307,8 +307,9 @@ impl Agent {
         self.work_during(ended, shutdown.move_vms(self.last_view.clone())).await?;
         self.work_during(ended, shutdown::end_replicas(self.processes.replicas())).await?;
         self.stage = Some(Stage::Storage);
-        let (node, address) = (running_command(&self.settings.data, "store"), self.settings.at(STORE_PORT));
-        self.work_during(ended, shutdown.end_node(node, &address, self.sessions.clone())).await?;
+        let node = OwnNode { address: self.settings.at(STORE_PORT), is_member: self.settings.arbiter.is_own_cluster() };
+        let data = self.settings.data.clone();
+        self.work_during(ended, shutdown.leave_chains(&data, node, self.sessions.clone())).await?;
         Ok(Some(shutdown))
     }
 

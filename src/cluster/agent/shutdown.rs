@@ -3,12 +3,16 @@
 //! | stage | the agent |
 //! | --- | --- |
 //! | [`Stage::Vms`] | switches its primaries to hosts that stay, lets its backups leave, and [ends the rest](super::replica_signals) |
-//! | [`Stage::Storage`] | waits until no host is at the first stage, ends its storage node, and waits for chains without it |
+//! | [`Stage::Storage`] | waits until no host is at the first stage, and takes its storage node out of [some chains](chains) |
 //! | without a record | waits until no host is at any stage |
 //!
 //! So hosts that shut down together keep their nodes and arbiters for each other's VMs. And the hosts that stay have no
-//! more need of this one's arbiter, which may be the last one of a majority.
+//! more need of this one's arbiter, which may be the last one of a majority. The node ends after that arbiter, so
+//! that it loses no place in a chain that it would keep in a power cut.
 
+mod chains;
+
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,10 +23,12 @@ use lockstep_hypervisor::control::commands::{PATIENCE, SWITCH_PATIENCE};
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::Role;
 use lockstep_hypervisor::stop;
-use lockstep_store::catalogue::{Catalogue, Known};
+use lockstep_store::catalogue::Known;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+pub(super) use self::chains::OwnNode;
+use super::process_table::running_command;
 use super::replica_signals::MAX_GRACE;
 use crate::local_system::process::Process;
 use crate::records::{Host, Replica};
@@ -41,7 +47,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the last writes of a process may take, and how long a chain may take to remove a node.
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The sum of all that a host may wait for.
-const HOST_TIMEOUT: Duration = Duration::from_secs(500);
+const HOST_TIMEOUT: Duration = Duration::from_secs(520);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How far a host has got.
@@ -116,11 +122,9 @@ pub(super) async fn end_replicas(replicas: Vec<Process>) {
     end_all(replicas, MAX_GRACE + STORAGE_TIMEOUT).await;
 }
 
-/// Whether a volume that a VM uses still has the node at `address` in its chain, and could do without it.
-fn is_in_chain(catalogue: &Catalogue, address: &str) -> bool {
-    let is_own = |node| catalogue.nodes.get(&node).is_some_and(|node| node.address == address);
-    let mut used = catalogue.volumes.values().filter(|volume| volume.owner.as_ref().is_some_and(|it| it.is_live));
-    used.any(|volume| volume.chain.copies() > 1 && volume.chain.members.iter().any(|member| is_own(member.node)))
+/// Ends the storage node of the agent with this directory.
+pub(crate) async fn end_node(agent: &Path) {
+    end_all(Vec::from_iter(running_command(agent, "store")), STORAGE_TIMEOUT).await;
 }
 
 /// The shutdown of one machine.
@@ -206,19 +210,23 @@ impl Shutdown {
         }
     }
 
-    /// Ends the storage `node` at `address`, when no VM needs it any more.
-    pub(super) async fn end_node(&self, node: Option<Process>, address: &str, sessions: Arc<Sessions>) {
+    /// Waits until the VMs that run on do not need the storage node of the agent with this directory.
+    pub(super) async fn leave_chains(&self, agent: &Path, node: OwnNode, sessions: Arc<Sessions>) {
         self.await_none(|stage| stage == Some(Stage::Vms)).await;
-        let Some(node) = node else { return };
-        end_all(vec![node], STORAGE_TIMEOUT).await;
         let known = Known::unread(lockstep_arbiter::catalogue::over(sessions));
-        let removed = async {
-            while self.has_other(|stage| stage != Some(Stage::Storage)).await
-                && (known.renew().await.is_err() || is_in_chain(&known.newest().catalogue, address))
-            {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
-        let _ = timeout(STORAGE_TIMEOUT, removed).await;
+        if node.is_member && timeout(STORAGE_TIMEOUT, self.withdraw(&node, &known)).await.is_ok() {
+            return;
+        }
+        // No daemon will end the node, or it does not withdraw, like those of release 0.6.
+        end_node(agent).await;
+        let _ = timeout(STORAGE_TIMEOUT, self.withdraw(&node, &known)).await;
+    }
+
+    async fn withdraw(&self, node: &OwnNode, known: &Known) {
+        while let Some(view) = self.view().await
+            && !node.withdraw(known, &view).await.unwrap_or(false)
+        {
+            sleep(POLL_INTERVAL).await;
+        }
     }
 }

@@ -25,7 +25,7 @@ use super::record::Arbiters;
 use super::reporter::Reporter;
 use super::{copies, seats};
 use crate::agent::process_table::processes_of;
-use crate::agent::shutdown::{Shutdown, end_all};
+use crate::agent::shutdown::{Shutdown, end_all, end_node};
 use crate::local_system::background_io::Background;
 use crate::local_system::report::Service;
 use crate::local_system::supervisor::{Launch, Lifetime, Supervised, installed_program};
@@ -106,6 +106,9 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
     // The agent needs the arbiters to take its record away.
     processes.agent.supervised.stop().await;
     processes.arbiter.supervised.stop().await;
+    if matches!(end, Ok(End::ShutDown)) {
+        end_node(&Path::new(DATA).join("agent")).await;
+    }
     if matches!(end, Ok(End::Removed)) {
         end_agents_processes().await;
         let _ = local::keep_former_keys().inspect_err(|error| note!("cannot keep a copy of the old keys: {error}"));
