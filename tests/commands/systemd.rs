@@ -109,9 +109,14 @@ fn the_last_of_three_hosts_saves_the_vm_that_the_others_have_left() {
     protect(computers, "plain", "--primary a --backup b --log-quorum none --restart always");
     protect(computers, "logged", "--primary a --backup b");
     HOSTS.iter().for_each(|host| computers.shut_down(&[host]));
+    HOSTS[..2].iter().for_each(|host| drop(computers.run(host, "true")));
+    // Without a quorum of its log, this VM wrote nothing on the last host. The other one did.
+    tells(computers, "logged", "boot");
+    computers.run("a", "lockstep exec logged -- sh -c 'echo >/data/probe; sync'");
+    computers.prints("a", "lockstep cluster status", "c: start it: it has the newest data of volume plain");
+    computers.refuses("a", "lockstep cluster remove c", "lockstep cluster recover --accept-incomplete plain");
     boot_all(computers);
     tells(computers, "plain", "boot saved boot");
-    tells(computers, "logged", "boot");
 }
 
 #[test]

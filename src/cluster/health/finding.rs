@@ -128,6 +128,8 @@ pub enum Problem {
     NearlyFull(Shortage),
     /// A service without a restart policy has not started since its shared VM was booted again.
     ServiceLeftDown { project: String, service: String },
+    /// The machine's storage node is silent, and has a current copy of a volume of which no other one answers.
+    CopyAwaited { volume: String },
 }
 
 impl Finding {
@@ -138,6 +140,7 @@ impl Finding {
             NoRecords { .. }
             | NoCopy { .. }
             | ChainWaits { .. }
+            | CopyAwaited { .. }
             | NoRoom
             | NotRunning { .. }
             | RunnerSilent { .. }
@@ -273,6 +276,9 @@ impl fmt::Display for Problem {
             }
             ChainWaits { volume, missing } => {
                 write!(f, "it waits for {} (lockstep volume status {volume})", missing.join(", "))
+            }
+            CopyAwaited { volume } => {
+                write!(f, "start it: it has the newest data of volume {volume}, and no storage node that answers does")
             }
             NoRoom => f.write_str("writes fail, because the disks of all its copies are full"),
             FewCopies { volume, copies, wanted } => {

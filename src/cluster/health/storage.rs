@@ -22,6 +22,11 @@ pub(super) fn examine(
     for (name, volume) in &seen.catalogue.volumes {
         if let Some((problem, harm)) = volume_outage(seen, machines, name, volume) {
             findings.push(Finding { subject: Subject::Volume(name.clone()), problem });
+            let awaited = volume.awaited_nodes(&seen.nodes).into_iter().filter_map(|node| machines.of_node(node));
+            findings.extend(awaited.map(|machine| Finding {
+                subject: Subject::Machine(machine.clone()),
+                problem: Problem::CopyAwaited { volume: name.clone() },
+            }));
             dependencies.stopped.push(harm);
             continue;
         }

@@ -126,6 +126,67 @@ fn a_healthy_cluster_has_no_findings_with_or_without_a_roster() {
     }
 }
 
+/// A cluster of this size with the defaults of `protect`. A machine that is no host is a witness.
+fn sized(hosts: usize, arbiters: usize, has_log: bool) -> Observation {
+    let machines = hosts.max(arbiters);
+    let mut seen = cluster(machines.max(3));
+    let is_among = |count: usize, name: &String| HOSTS[..count].contains(&name.as_str());
+    let members = &mut Arc::make_mut(seen.roster.as_mut().unwrap()).members;
+    members.retain(|name, _| is_among(machines, name));
+    members.values_mut().skip(hosts).for_each(|member| member.kind = Kind::Witness);
+    seen.arbiters = std::mem::take(&mut seen.arbiters).into_iter().take(arbiters).collect();
+    Arc::make_mut(&mut seen.view).hosts.retain(|name, _| is_among(hosts, name));
+    seen.catalogue.nodes.retain(|node, _| *node <= hosts as u64);
+    let volume = seen.catalogue.volume_mut("data").unwrap();
+    volume.nodes.truncate(hosts);
+    volume.chain.members.truncate(hosts);
+    vm(&mut seen).sides.truncate(hosts);
+    if has_log {
+        seen.catalogue.logs = cluster(arbiters).catalogue.logs;
+    } else {
+        seen.catalogue.logs.clear();
+        vm(&mut seen).spec.as_mut().unwrap().is.log = None;
+    }
+    seen
+}
+
+#[test]
+fn each_size_of_cluster_survives_what_the_manual_says() {
+    let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/guide/cluster.md")).unwrap();
+    for (machines, hosts) in [
+        ("one host", 1),
+        ("two hosts", 2),
+        ("two hosts and a witness", 2),
+        ("three or four hosts", 3),
+        ("three or four hosts", 4),
+        ("five or more hosts", 5),
+    ] {
+        let row = manual.lines().find_map(|line| line.strip_prefix(&format!("| {machines} | "))).expect(machines);
+        let [arbiters, log, survived, ..] = row.split(" | ").collect::<Vec<_>>()[..] else { panic!("{row}") };
+        let health = assess(&sized(hosts, arbiters.parse().unwrap(), log != "none"));
+        let predicted = match (health.survives, dispensable(&health).as_str()) {
+            (0, "") => "nothing",
+            (0, "b") => "the host without the arbiter",
+            (1, _) => "any one",
+            (2, _) => "any two",
+            other => panic!("{machines}: {other:?}"),
+        };
+        assert_eq!(predicted, survived, "{machines}");
+    }
+}
+
+#[test]
+fn the_host_with_the_only_current_copy_is_named_as_the_one_to_start() {
+    let health = after(|seen| {
+        kill_c(seen);
+        let volume = seen.catalogue.volume_mut("data").unwrap();
+        volume.chain = Config::parse(4, "3@3").unwrap();
+        assert!(!volume.last_resort("data", true).contains("delete"), "a and b have older copies");
+    });
+    says(&health, Severity::Outage, "c: start it: it has the newest data of volume data");
+    assert!(!after(kill_c).findings.iter().any(|it| matches!(it.problem, Problem::CopyAwaited { .. })));
+}
+
 #[test]
 fn a_host_without_a_link_to_the_vms_lan_is_not_counted_on() {
     let without_link = |host: &str| {

@@ -98,6 +98,12 @@ impl Removal<'_> {
         let (node, usable) = (survey.node_of(&self.member), self.usable_nodes(survey));
         for (volume, record) in &survey.catalogue.volumes {
             let Some(node) = node.filter(|node| copies::complete(record).any(|copy| copy == *node)) else { continue };
+            ensure!(
+                copies::complete(record).any(|copy| survey.nodes.contains_key(&copy)),
+                "no host that answers has the newest data of the volume {volume}: start one that has (lockstep cluster \
+                 status). If their disks are lost, {}",
+                record.last_resort(volume, true)
+            );
             let can_be_copied = survey.nodes.contains_key(&node) && !usable.is_empty();
             ensure!(
                 can_be_copied || copies::complete(record).any(|copy| usable.contains(&copy)),
