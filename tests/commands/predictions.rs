@@ -3,12 +3,14 @@
 //!
 //! - a host whose loss status calls survived is killed, and the clients must be served without a repair;
 //! - whenever they are not served for 15 s, status must name a cause;
-//! - after the repairs the cluster heals by itself, and the clients still have their connections.
+//! - after the repairs the cluster heals by itself, and the clients still have their connections, unless the VM
+//!   had to boot: after a crash of the service, or beside a witness, where it has no machine log.
 //!
 //! `scripts/campaign faults` runs the long version. `LOCKSTEP_FAULTS` sets the number of faults, and
 //! `LOCKSTEP_CASE="TEXT|TEXT"` selects the kinds whose names contain one of these texts.
 
 mod faults;
+mod scenarios;
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -16,8 +18,8 @@ use lockstep::testbed::process::program;
 use serde_json::Value;
 use support::computers::{Computers, Layout};
 use support::net::tellers::{Tellers, audit};
-use support::readme::{self, HOSTS, PAUSE};
-use support::{PATIENCE, Random, count_from};
+use support::readme::{self, HOSTS, PAUSE, Shape};
+use support::{PATIENCE, Random, count_from, eventually};
 
 use self::faults::{Fault, Faults, Kind, ORDERLY, READER_MIB};
 
@@ -27,6 +29,8 @@ const STALL: Duration = Duration::from_secs(15);
 const NOTICE: Duration = Duration::from_secs(10);
 /// The fewest and the most faults of a round.
 const ROUND: (u64, u64) = (3, 7);
+/// After so many setbacks, the operator restarts the VM. More would bring the safe mode, or long pauses before its boots.
+const MAX_SETBACKS: usize = 2;
 
 /// Prints a line with the time, as the logs of the processes have it.
 fn report(what: impl std::fmt::Display) {
@@ -35,9 +39,15 @@ fn report(what: impl std::fmt::Display) {
 
 struct Run<'a> {
     computers: &'a Computers,
-    random: Random,
+    shape: Shape,
+    random: &'a mut Random,
     faults: Faults<'a>,
-    tellers: Tellers,
+    /// `None` only while they reconnect.
+    tellers: Option<Tellers>,
+    /// How often the agents had booted the VM again when the sessions began.
+    restarts: u64,
+    /// The divergences and broken sessions since the operator last booted the VM.
+    setbacks: usize,
     /// The number of commits, and when it was last seen to grow.
     progress: (u64, Instant),
     /// When status last named a cause.
@@ -58,11 +68,28 @@ struct Counts {
 }
 
 impl Run<'_> {
+    fn tellers(&self) -> &Tellers {
+        self.tellers.as_ref().expect("they are connected")
+    }
+
+    fn restarts(&self) -> Option<u64> {
+        readme::database(self.computers)?["placement"]["restarts"].as_u64()
+    }
+
+    fn has_rebooted(&self) -> bool {
+        self.restarts().is_some_and(|restarts| restarts != self.restarts)
+    }
+
+    /// Whether a VM without a machine log has booted again. Sessions that wait for an answer never learn of that.
+    fn has_lost_memory(&self) -> bool {
+        self.shape == Shape::Witness && self.has_rebooted()
+    }
+
     /// Checks that the clients are served, or that status says why not.
     fn watch(&mut self) {
         let commits = |tellers: &Tellers| tellers.committed().iter().sum::<u64>();
-        if commits(&self.tellers) > self.progress.0 || self.tellers.have_failed() {
-            self.progress = (commits(&self.tellers), Instant::now());
+        if commits(self.tellers()) > self.progress.0 || self.tellers().have_failed() {
+            self.progress = (commits(self.tellers()), Instant::now());
         }
         if self.progress.1.max(self.explained).elapsed() < STALL / 3 {
             return;
@@ -74,8 +101,12 @@ impl Run<'_> {
             self.explained = Instant::now();
         }
         let is_due = asked.saturating_duration_since(self.progress.1.max(self.explained)) >= STALL;
-        let is_stalled = commits(&self.tellers) == self.progress.0 && !self.tellers.have_failed();
-        assert!(!(is_due && is_stalled), "no commit for {STALL:?} with {:?}, but: {status}", self.faults.open);
+        let is_stalled = commits(self.tellers()) == self.progress.0 && !self.tellers().have_failed();
+        assert!(
+            !(is_due && is_stalled) || self.has_lost_memory(),
+            "no commit for {STALL:?} with {:?}, but: {status}",
+            self.faults.open
+        );
     }
 
     /// Watches until a condition holds.
@@ -97,14 +128,30 @@ impl Run<'_> {
     /// Waits for two more commits of each session: the first answer may have been on its way.
     #[track_caller]
     fn is_served(&mut self, what: &str) {
-        let before = self.tellers.committed();
-        self.until(what, |run| {
-            run.tellers.have_failed() || run.tellers.committed().iter().zip(&before).all(|(now, then)| *now >= then + 2)
-        });
+        let before = self.tellers().committed();
+        let have_committed =
+            |run: &Self| run.tellers().committed().iter().zip(&before).all(|(now, then)| *now >= then + 2);
+        // No disk beside a witness is filled, so only a boot may end those sessions.
+        let are_refused = |run: &Self| run.shape != Shape::Witness && run.tellers().have_failed();
+        self.until(what, |run| are_refused(run) || have_committed(run) || run.has_lost_memory());
+        if self.has_lost_memory() {
+            self.reconnect();
+            self.is_served(what);
+        }
+    }
+
+    /// Injects a fault that must be possible.
+    fn force(&mut self, kind: Kind, host: usize) {
+        assert!(self.faults.inject(Fault { kind, host }));
+        self.injected = Instant::now();
     }
 
     /// Injects a fault of this kind on some host. `false`: none can have it now.
     fn inject(&mut self, kind: Kind) -> bool {
+        if let Kind::Scenario(scenario) = kind {
+            self.play(scenario);
+            return true;
+        }
         let first = self.random.index(HOSTS.len());
         let mut hosts = (first..first + HOSTS.len()).map(|host| host % HOSTS.len());
         // With all three cut off from the clients, the cluster itself would be well.
@@ -148,8 +195,10 @@ impl Run<'_> {
         }
         let host = *self.random.pick(&hosts);
         report(format_args!("  status says that the loss of {} is survived", HOSTS[host]));
-        assert!(self.faults.inject(Fault { kind: Kind::Crash, host }));
-        self.injected = Instant::now();
+        if self.has_lost_memory() {
+            self.reconnect();
+        }
+        self.force(Kind::Crash, host);
         self.counts.predictions += 1;
         self.is_served(&format!(
             "the loss of {} is survived with {:?}, as {status} said",
@@ -161,8 +210,8 @@ impl Run<'_> {
     /// Injects faults, repairs them, and waits for the cluster to heal. Returns whether no copy may have had room.
     fn round(&mut self, kinds: &mut Vec<Kind>) -> bool {
         let mut lacked_room = false;
-        for _ in 0..ROUND.0 + self.random.below(ROUND.1 - ROUND.0 + 1) {
-            let Some(kind) = kinds.pop() else { break };
+        for step in 0..ROUND.0 + self.random.below(ROUND.1 - ROUND.0 + 1) {
+            let Some(kind) = kinds.pop_if(|kind| step == 0 || !matches!(kind, Kind::Scenario(_))) else { break };
             if !self.inject(kind) {
                 kinds.insert(0, kind);
                 continue;
@@ -197,12 +246,21 @@ impl Run<'_> {
     }
 
     /// Opens new sessions, after a look at what the broken ones were told.
-    fn reconnect(mut self) -> Self {
-        let (told, stored) = (self.tellers.give_up(), audit(self.computers));
+    fn reconnect(&mut self) {
+        let (told, stored) = (self.tellers.take().expect("they are connected").give_up(), audit(self.computers));
         let is_kept = told.iter().zip(&stored).all(|(told, stored)| (*told..=told + 1).contains(stored));
         assert!(is_kept, "clients were told of {told:?} commits, and there are {stored:?}");
-        self.counts.refusals += 1;
-        Run { tellers: Tellers::resume(self.computers, &mut self.random, PAUSE, &stored), ..self }
+        self.tellers = Some(Tellers::resume(self.computers, self.random, PAUSE, &stored));
+        self.restarts = eventually("the VM is listed", || self.restarts());
+        self.progress.1 = Instant::now();
+        self.setbacks += 1;
+    }
+
+    /// The operator restarts the VM.
+    fn restart(&mut self) {
+        self.computers.run("you", &format!("timeout {} lockstep restart db", PATIENCE.as_secs()));
+        self.reconnect();
+        self.setbacks = 0;
     }
 }
 
@@ -212,30 +270,59 @@ fn status_predicts_what_mixed_faults_do_and_no_commit_is_lost() {
     println!("LOCKSTEP_SEED={seed}");
     let mut random = Random::new(seed);
     let wanted = std::env::var("LOCKSTEP_CASE").unwrap_or_default();
-    let mut kinds = faults::draw(&mut random, count_from("LOCKSTEP_FAULTS", 6) as usize, &wanted);
+    let drawn = faults::draw(&mut random, count_from("LOCKSTEP_FAULTS", 6) as usize, &wanted);
+    for shape in [Shape::Plain, Shape::Witness, Shape::Unequal] {
+        let kinds = Vec::from_iter(drawn.iter().filter(|(of, _)| *of == shape).map(|(_, kind)| *kind));
+        if !kinds.is_empty() {
+            run_cluster(shape, kinds, &mut random);
+        }
+    }
+}
+
+/// Makes a cluster, and takes it through faults of these kinds.
+fn run_cluster(shape: Shape, mut kinds: Vec<Kind>, random: &mut Random) {
     let memory = if kinds.contains(&Kind::GuestReads) { format!("--memory {READER_MIB}") } else { String::new() };
     let layout =
         if ORDERLY.iter().any(|kind| kinds.contains(kind)) { Layout::Booted } else { Layout::RoutedWithSystemd };
-    let computers = &readme::cluster_in(layout, &program(), &format!("--restart always {memory}"));
-    let tellers = Tellers::begin_slowly(computers, &mut random, PAUSE);
+    let computers = &readme::cluster_in(layout, shape, &program(), &format!("--restart always {memory}"));
+    let tellers = Some(Tellers::begin_slowly(computers, random, PAUSE));
     let (faults, now, counts) = (Faults::new(computers, &kinds), Instant::now(), Counts::default());
-    let mut run = Run { computers, random, faults, tellers, progress: (0, now), explained: now, injected: now, counts };
+    // The image's entry point does not flush the settings that it writes.
+    computers.run("you", "lockstep exec db -- sync");
+    let mut run = Run {
+        computers,
+        shape,
+        random,
+        faults,
+        tellers,
+        restarts: 0,
+        setbacks: 0,
+        progress: (0, now),
+        explained: now,
+        injected: now,
+        counts,
+    };
     run.until("the cluster is whole", |run| readme::has_healed(run.computers));
 
     while !kinds.is_empty() {
         let left = kinds.len();
         let lacked_room = run.round(&mut kinds);
         assert!(kinds.len() < left, "a whole cluster cannot have these faults: {kinds:?}");
-        if run.tellers.have_failed() {
+        if run.tellers().have_failed() {
             let log = computers.run("you", "lockstep logs db");
             assert!(lacked_room && log.contains("No space left on device"), "a connection has broken:\n{log}");
-            run = run.reconnect();
+            run.counts.refusals += 1;
+            run.reconnect();
+        }
+        if run.setbacks >= MAX_SETBACKS {
+            run.restart();
+            run.until("the cluster is whole", |run| readme::has_healed(run.computers));
         }
     }
 
-    let told = run.tellers.end();
+    let told = run.tellers.expect("they are connected").end();
     // After a boot, nothing comes from the guest's memory.
     computers.run("you", "lockstep stop db && lockstep protect db --boot-anew");
     assert_eq!(audit(computers), told, "what is there, and what was committed");
-    println!("{} commits, none lost; no wrong prediction: {:?}", told.iter().sum::<u64>(), run.counts);
+    println!("{shape:?}: {} commits, none lost; no wrong prediction: {:?}", told.iter().sum::<u64>(), run.counts);
 }

@@ -13,22 +13,43 @@ pub const HOSTS: [&str; 3] = ["a", "b", "c"];
 /// A pause between the transactions of [tellers](crate::net::tellers) that leaves the hosts most of two processors.
 pub const PAUSE: Duration = Duration::from_millis(500);
 
-/// Makes the cluster with this program on all computers, and protects the VM `db` with more `options`.
-pub fn cluster(program: &Path, options: &str) -> Computers {
-    cluster_in(Layout::RoutedWithSystemd, program, options)
+/// What the three machines are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shape {
+    /// Equal hosts.
+    Plain,
+    /// Two hosts, and `c` as their witness. The VM has no machine log.
+    Witness,
+    /// Hosts with different processors, so every pair verifies its outputs. Not with [`Layout::Booted`].
+    Unequal,
 }
 
-/// The same in this layout.
-pub fn cluster_in(layout: Layout, program: &Path, options: &str) -> Computers {
+impl Shape {
+    /// How many of [`HOSTS`] run VMs.
+    pub fn hosts(self) -> usize {
+        HOSTS.len() - usize::from(self == Shape::Witness)
+    }
+}
+
+/// Makes the cluster with this program on all computers, and protects the VM `db` with more `options`.
+pub fn cluster(program: &Path, options: &str) -> Computers {
+    cluster_in(Layout::RoutedWithSystemd, Shape::Plain, program, options)
+}
+
+/// The same in this layout and shape.
+pub fn cluster_in(layout: Layout, shape: Shape, program: &Path, options: &str) -> Computers {
     let registry = Registry::start();
     registry.push("postgres:17", &Image::postgres());
     let names = [&HOSTS[..], &["you"]].concat();
     let mut computers = Computers::up(layout, &names);
     names.iter().for_each(|computer| computers.install(computer, program));
     computers.reach_registry("a", &registry);
+    for (model, host) in (1..).zip(HOSTS).filter(|_| shape == Shape::Unequal) {
+        computers.run(host, &format!("echo {model} >/etc/cpu-model"));
+    }
     let join = computers.start("a", "lockstep cluster init").line_with("lockstep cluster join");
     computers.run("b", &join);
-    computers.run("c", &join);
+    computers.run("c", &if shape == Shape::Witness { format!("{join} --witness") } else { join.clone() });
     let database = "-p 5432:5432 -v data:/var/lib/postgresql/data -e POSTGRES_HOST_AUTH_METHOD=trust";
     computers.run("a", &format!("lockstep protect db {database} {options} postgres:17"));
     computers.run("you", &join.replace(" join ", " login "));

@@ -1,7 +1,7 @@
 //! The faults of a host, its disk, its processes, its links and its guest, and how an operator repairs each.
 
 use support::computers::Computers;
-use support::readme::{self, HOSTS};
+use support::readme::{self, HOSTS, Shape};
 use support::{Random, eventually};
 
 /// What fails.
@@ -35,10 +35,27 @@ pub enum Kind {
     CutLink,
     /// The host cannot reach the operator's computer, where the clients are.
     CutClients,
+    /// It begins a round.
+    Scenario(Scenario),
+}
+
+/// See [`super::scenarios`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scenario {
+    /// The machines are shut down one after the other, and only two return.
+    ShutdownsInTurn,
+    /// Both hosts beside a witness lose their power, and one returns.
+    OneHostReturns,
+    /// The service crashes while a host is down.
+    ServiceCrash,
+    /// The backup of a verified pair diverges.
+    Divergence,
+    /// It then has to take over.
+    DivergedTakeover,
 }
 
 /// Each kind is drawn as often as it stands here. Those of the disk are first, so that a short run has them all.
-const DECK: [Kind; 25] = [
+const DECK: [Kind; 27] = [
     Kind::FullDisk,
     Kind::HungDisk,
     Kind::SlowDisk,
@@ -64,19 +81,53 @@ const DECK: [Kind; 25] = [
     Kind::Shutdown,
     Kind::Shutdown,
     Kind::ShutdownOfAll,
+    Kind::Scenario(Scenario::ShutdownsInTurn),
+    Kind::Scenario(Scenario::ServiceCrash),
+];
+
+/// The same for two hosts and a witness.
+const WITNESS_DECK: [Kind; 11] = [
+    Kind::Scenario(Scenario::OneHostReturns),
+    Kind::Scenario(Scenario::ServiceCrash),
+    Kind::Scenario(Scenario::ShutdownsInTurn),
+    Kind::Crash,
+    Kind::PowerFailure,
+    Kind::CutLink,
+    Kind::HungDisk,
+    Kind::KillPrimary,
+    Kind::Kill("store"),
+    Kind::Kill("arbiter"),
+    Kind::Reboot,
+];
+
+/// The same for unequal hosts.
+const UNEQUAL_DECK: [Kind; 7] = [
+    Kind::Scenario(Scenario::Divergence),
+    Kind::Scenario(Scenario::DivergedTakeover),
+    Kind::Crash,
+    Kind::PowerFailure,
+    Kind::CutLink,
+    Kind::KillPrimary,
+    Kind::KillBackup,
 ];
 
 /// The kinds that need the real systemd.
-pub const ORDERLY: [Kind; 3] = [Kind::Reboot, Kind::Shutdown, Kind::ShutdownOfAll];
+pub const ORDERLY: [Kind; 4] =
+    [Kind::Reboot, Kind::Shutdown, Kind::ShutdownOfAll, Kind::Scenario(Scenario::ShutdownsInTurn)];
 
 /// The memory of a guest that is to read much, and the size of its file, which therefore never fits into its cache.
 pub const READER_MIB: u64 = 384;
 const LARGE_FILE: &str = "/var/lib/postgresql/data/large";
+/// The program in the guest that makes a backup diverge.
+pub const DIVERGING: &str = "/var/lib/postgresql/data/diverging";
 
-/// The kinds of `count` faults, in a random order. `wanted` has parts of their names, separated by `|`.
-pub fn draw(random: &mut Random, count: usize, wanted: &str) -> Vec<Kind> {
-    let deck = DECK.into_iter().filter(|kind| wanted.split('|').any(|part| format!("{kind:?}").contains(part)));
-    let mut kinds: Vec<Kind> = deck.cycle().take(count).collect();
+/// The kinds of `count` faults and their clusters, in a random order. `wanted` has parts of their names, such as
+/// `Witness Crash`, separated by `|`.
+pub fn draw(random: &mut Random, count: usize, wanted: &str) -> Vec<(Shape, Kind)> {
+    let decks = [(Shape::Plain, &DECK[..]), (Shape::Witness, &WITNESS_DECK[..]), (Shape::Unequal, &UNEQUAL_DECK[..])];
+    let all = decks.into_iter().flat_map(|(shape, deck)| deck.iter().map(move |kind| (shape, *kind)));
+    let deck = all.filter(|(shape, kind)| wanted.split('|').any(|part| format!("{shape:?} {kind:?}").contains(part)));
+    let mut kinds: Vec<_> = deck.cycle().take(count).collect();
     assert_eq!(kinds.len(), count, "no kind of fault has `{wanted}` in its name");
     (1..count).rev().for_each(|last| kinds.swap(last, random.index(last + 1)));
     kinds
@@ -105,6 +156,10 @@ impl<'a> Faults<'a> {
             // Zeros would take no room.
             let write = format!("dd if=/dev/urandom of={LARGE_FILE} bs=1M count={READER_MIB} conv=fsync");
             computers.run("you", &format!("lockstep exec -u postgres db {write}"));
+        }
+        if kinds.iter().any(|kind| matches!(kind, Kind::Scenario(Scenario::Divergence | Scenario::DivergedTakeover))) {
+            let install = format!("gcc -O -w -static -x c -o diverging -; lockstep cp diverging db:{DIVERGING}");
+            computers.start_typing("you", &install, include_str!("../../support/diverging.c"), true).ends().unwrap();
         }
         if kinds.iter().any(|kind| matches!(kind, Kind::FailedFlush(_))) {
             let compile = "gcc -O -shared -fPIC -x c -o /mnt/failing_flush.so -";
@@ -161,12 +216,13 @@ impl<'a> Faults<'a> {
                 return has_role && self.kill(name, &["primary", "backup", "restore"]);
             }
             Kind::CutLink | Kind::CutClients => self.route("add", fault),
+            Kind::Scenario(_) => unreachable!("{fault:?} consists of several faults"),
         }
         self.open.push(fault);
         true
     }
 
-    fn take_down(&mut self, kind: Kind, hosts: &[usize]) -> bool {
+    pub fn take_down(&mut self, kind: Kind, hosts: &[usize]) -> bool {
         // No shutdown can end a process that waits for a hung disk.
         if ORDERLY.contains(&kind) && hosts.iter().any(|&host| self.has(Kind::HungDisk, host)) {
             return false;
@@ -205,6 +261,7 @@ impl<'a> Faults<'a> {
             Kind::Crash => boot(),
             Kind::CutLink | Kind::CutClients => self.route("delete", fault),
             Kind::FailedFlush(_)
+            | Kind::Scenario(_)
             | Kind::GuestReads
             | Kind::PowerFailure
             | Kind::Reboot
