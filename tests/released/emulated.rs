@@ -39,20 +39,22 @@ fn machines_replay_and_continue() {
             a_vm_is_restored_from_its_machine_log(&stored);
             keys_connect_and_their_authority_issues_more(&stored);
         }
+        if release.is_at_least("0.5") {
+            early_writes_replay_and_reach_their_volume(&stored);
+        }
     }
-    early_writes_replay_and_reach_their_volume();
 }
 
-fn early_writes_replay_and_reach_their_volume() {
-    for release in RELEASES.iter().filter(|release| release.is_at_least("0.5")) {
-        let stored = release.unpack(None);
-        let result = &stored.json("replay --json early.log --root root.img")[0];
-        assert!(result["equivalent"] == true && result["digests"].as_u64() > Some(0), "{result}");
+fn early_writes_replay_and_reach_their_volume(stored: &Stored) {
+    let result = &stored.json("replay --json early.log --root root.img")[0];
+    assert!(result["equivalent"] == true && result["digests"].as_u64() > Some(0), "{result}");
 
-        let disk = "--root root.img --disk chain://marks,format=volumes";
-        stores_its_early_writes(stored, &format!("restore early --host beta --replace {disk}"));
-        let from_snapshot = format!("run --detached --from early.snapshot -v marks:/data {disk},force");
-        stores_its_early_writes(release.unpack(None), &from_snapshot);
+    let disk = "--root root.img --disk chain://marks,format=volumes";
+    for words in [
+        format!("restore early --host beta --replace {disk}"),
+        format!("run --detached --from early.snapshot -v marks:/data {disk},force"),
+    ] {
+        stores_its_early_writes(stored.copy("early* root.img"), &words);
     }
 }
 
@@ -82,13 +84,12 @@ fn start_emulated(test: &str) {
     let output = Command::new(in_project("scripts/amd-v"))
         .arg(format!("date -s '2026-01-02 00:00:00' && {INSIDE}=1 '{}' --nocapture --exact {test}", this.display()))
         .args([this.clone(), process::program()])
-        .args(["ip", "tar", "xz"].map(on_path))
+        .args(["cp", "ip", "tar", "xz"].map(on_path))
         .args(RELEASES.map(|release| release.archive()))
         // Its clock stands still while other tests have the processors, but this limit does not.
         .env("EMULATE_LIMIT", "3600")
         // For `iretq` at ring 3, QEMU 7.2 reads the stack as ring 0 does, which SMAP forbids in a stub.
-        // It keeps translated code by its address, so with random addresses it translates a program at each start.
-        .env("EMULATE_OPTIONS", "clearcpuid=smap norandmaps")
+        .env("EMULATE_OPTIONS", "clearcpuid=smap")
         .output()
         .unwrap();
     // Indented, so that nobody counts the inner test's result.

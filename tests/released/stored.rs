@@ -87,6 +87,15 @@ impl Stored {
         self.directory.path().join(name)
     }
 
+    /// A copy of the files that match these patterns of the shell. That is faster than to unpack all again.
+    pub fn copy(&self, patterns: &str) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let mut copy = Command::new("sh");
+        copy.args(["-c", &format!("cp -R {patterns} \"$0\"")]).arg(directory.path()).current_dir(&self.directory);
+        Process::start("cp", copy, None).unwrap().succeeds().unwrap();
+        Stored { release: self.release, directory, namespace: None, arbiter: None }
+    }
+
     /// Makes one of their directories the arbiter of all commands.
     pub fn with_arbiter(self, name: &str) -> Self {
         Stored { arbiter: Some(self.path(name)), ..self }
@@ -94,6 +103,7 @@ impl Stored {
 
     /// Starts `lockstep` in their directory. `@/` in the words stands for that directory.
     pub fn start(&self, words: &str) -> Process {
+        println!("lockstep {words}");
         let words = words.replace("@/", &format!("{}/", self.directory.path().display()));
         let mut command = Command::new(process::program());
         command.args(words.split_whitespace()).current_dir(self.directory.path());
