@@ -13,6 +13,7 @@
 //! | [`config`] | the record of the chain |
 //! | [`message`] | what nodes and clients say to each other |
 //! | [`pieces`] | makes the messages of a copy |
+//! | `window` | chooses their size |
 //! | [`lease`] | keeps a node that was cut off from answering |
 //! | [`clients`] | what the records say about clients, so that a retry takes effect once |
 //! | [`snapshots`] | what the records say about snapshots |
@@ -28,3 +29,5 @@ pub mod node;
 pub mod pieces;
 pub mod snapshots;
 pub mod storage;
+#[doc(hidden)]
+pub mod window;

@@ -9,8 +9,8 @@
 use super::message::Message;
 use super::storage::{Block, Version};
 
-/// The most blocks that a piece has. The pings and acknowledgements of all volumes wait behind it.
-const PIECE_BLOCKS: usize = 16;
+/// The blocks of data that a piece may always have.
+pub(super) const MIN_BLOCKS: usize = 16;
 
 /// The epoch of a gap. Its number is its length, in blocks.
 const GAP: u64 = u64::MAX;
@@ -35,17 +35,32 @@ pub fn fetch<E>(
 pub fn piece<E>(
     snapshot: Option<Version>,
     first: u64,
+    versions: Vec<Version>,
+    differing: impl Fn(u64, &[Version]) -> Result<Vec<Block>, E>,
+    unwritten: impl FnOnce(u64) -> Result<u64, E>,
+) -> Result<Message, E> {
+    piece_within(MIN_BLOCKS, snapshot, first, versions, differing, unwritten)
+}
+
+/// The same with up to `window` blocks of data. Blocks of zeros take only a few bytes, and do not count.
+#[doc(hidden)]
+pub fn piece_within<E>(
+    window: usize,
+    snapshot: Option<Version>,
+    first: u64,
     mut versions: Vec<Version>,
     differing: impl Fn(u64, &[Version]) -> Result<Vec<Block>, E>,
     unwritten: impl FnOnce(u64) -> Result<u64, E>,
 ) -> Result<Message, E> {
     let gap = versions.last_mut().filter(|last| last.epoch == GAP).map(std::mem::take);
-    let (mut count, mut blocks) = (0, Vec::new());
-    for part in versions.chunks(PIECE_BLOCKS) {
-        if !blocks.is_empty() {
+    let (mut count, mut blocks, mut room) = (0, Vec::new(), window.max(MIN_BLOCKS));
+    while let Some(part) = versions[count as usize..].chunks(room.max(1)).next() {
+        if room < MIN_BLOCKS {
             return Ok(Message::Piece { snapshot, first, count, blocks });
         }
-        blocks = differing(first + count, part)?;
+        let found = differing(first + count, part)?;
+        room = room.saturating_sub(found.iter().filter(|block| block.data.is_some()).count());
+        blocks.extend(found);
         count += part.len() as u64;
     }
     if let Some(gap) = gap {

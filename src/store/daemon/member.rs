@@ -24,6 +24,7 @@ use crate::chain::node::{Action, Input, Node, Settings, Status};
 use crate::chain::pieces;
 use crate::chain::snapshots::Snapshots;
 use crate::chain::storage::{self, BLOCK_BYTES, Command, Storage, View};
+use crate::chain::window::Window;
 use crate::clock::boot_clock_ns;
 use crate::extents;
 use crate::link::Outgoing;
@@ -81,6 +82,7 @@ pub struct Member {
     manager: Manager,
     history: ChainLogger,
     calm: Calm,
+    window: Window,
     /// An attempt to change the catalogue is under way.
     is_managing: bool,
     storage: Arc<StoredVolume>,
@@ -121,6 +123,7 @@ impl Member {
             manager,
             history,
             calm: Calm::default(),
+            window: Window::default(),
             is_managing: false,
             storage,
             commands,
@@ -276,11 +279,16 @@ impl Member {
                         pieces::fetch(snapshot, blocks.start, storage.versions(blocks)?, unwritten)
                     });
                 }
-                Action::Copy { to, epoch, snapshot, first, versions } => self.send_later(to, epoch, move |storage| {
-                    let view = snapshot.map_or(View::Newest, View::Snapshot);
-                    let differing = |first, versions: &[_]| storage.differing(first, versions, view);
-                    pieces::piece(snapshot, first, versions, differing, |first| storage.unwritten(first, view))
-                }),
+                Action::Copy { to, epoch, snapshot, first, versions } => {
+                    let asked = first..first.saturating_add(versions.len() as u64);
+                    let window = self.window.on_fetch(boot_clock_ns(), asked);
+                    self.send_later(to, epoch, move |storage| {
+                        let view = snapshot.map_or(View::Newest, View::Snapshot);
+                        let differing = |first, versions: &[_]| storage.differing(first, versions, view);
+                        let unwritten = |first| storage.unwritten(first, view);
+                        pieces::piece_within(window, snapshot, first, versions, differing, unwritten)
+                    });
+                }
             }
         }
     }
