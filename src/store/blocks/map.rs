@@ -21,6 +21,8 @@ pub struct Layer {
     pub rows: BTreeMap<Key, Row>,
     /// Slots that a checkpoint of this layer frees.
     pub displaced: Vec<Slot>,
+    /// The number of blocks that had a slot, and were cleared.
+    pub discarded: u64,
 }
 
 impl Layer {

@@ -15,7 +15,7 @@ pub trait Medium: StorageBackend {
     /// Allocates the space of the first `length` bytes. The file's length stays the same.
     fn allocate(&self, length: u64) -> io::Result<()>;
 
-    /// Allocates the space of a range within the file.
+    /// Allocates the space of a range. The file's length stays the same.
     fn allocate_range(&self, at: u64, length: u64) -> io::Result<()> {
         self.allocate(at + length)
     }

@@ -39,7 +39,7 @@
 //! | `open` | opens a store and reads its journal |
 //! | [`store`] | flushes, makes checkpoints, reads |
 //! | `space` | gives new content its place, and says in time when no more fits |
-//! | `shrink` | gives the space of deleted volumes back to the file system |
+//! | `shrink` | gives the space of deleted and discarded data back to the file system |
 //! | `allocation` | finds the holes of a volume |
 //! | `state`, `volume` | the volumes, and the operations that change them |
 //! | `map`, `rows` | where the content of each block is |

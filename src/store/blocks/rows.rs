@@ -182,6 +182,11 @@ impl Found {
         Found { missing: blocks, entries: [None; ROW as usize] }
     }
 
+    /// The number of entries that have a slot.
+    pub fn stored(&self) -> u64 {
+        self.entries.iter().flatten().filter(|entry| entry.slot != 0).count() as u64
+    }
+
     /// Takes the entries that are still missing from a row. `true`: none is missing now.
     pub fn take_from(&mut self, row: &Row) -> bool {
         for block in bits(self.missing & row.present()) {

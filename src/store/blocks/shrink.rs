@@ -1,4 +1,4 @@
-//! Gives the space of deleted volumes and snapshots back to the file system.
+//! Gives the space of deleted volumes, deleted snapshots and discarded blocks back to the file system.
 //!
 //! A write to a free slot must not fail for lack of space. So free slots are set aside before their space is given
 //! back, and are allocated again before they are used. The file keeps its length.
@@ -25,12 +25,33 @@ pub(super) struct SetAside {
     surplus: Vec<Range<Slot>>,
     /// Their space was given back.
     holes: Vec<Range<Slot>>,
+    /// The number of slots that discards have freed since some were last set aside.
+    discarded: u64,
+}
+
+/// Whether so many discarded slots are worth a checkpoint, and holes in the file.
+pub(super) fn is_worth_giving_back(discarded: u64, headroom: u64) -> bool {
+    discarded > headroom / 4
 }
 
 impl Store {
     /// Sets the free slots aside that a new store would not have.
     pub(super) fn set_surplus_aside(&self, inner: &mut Inner) {
-        let surplus = inner.slots.take_surplus(2 * self.headroom(), PIECE);
+        self.set_aside(inner, u64::MAX);
+    }
+
+    /// A checkpoint has freed so many slots for discards. Only as many are set aside: writes need the others again.
+    pub(super) fn set_discarded_aside(&self, inner: &mut Inner, discarded: u64) {
+        inner.aside.discarded += discarded;
+        if is_worth_giving_back(inner.aside.discarded, self.headroom()) {
+            self.set_aside(inner, inner.aside.discarded);
+        }
+    }
+
+    fn set_aside(&self, inner: &mut Inner, most: u64) {
+        let kept = inner.slots.free().saturating_sub(most).max(2 * self.headroom());
+        let surplus = inner.slots.take_surplus(kept, PIECE);
+        inner.aside.discarded = 0;
         inner.can_grow |= !surplus.is_empty();
         inner.aside.surplus.extend(surplus);
     }

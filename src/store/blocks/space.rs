@@ -142,7 +142,8 @@ impl Store {
             inner.can_grow = false;
             return Ok(());
         }
-        let grow = || had_space(self.blocks.allocate(new).and_then(|()| self.blocks.set_len(new)));
+        // Allocating the whole file would visit all its extents, while the store is locked.
+        let grow = || had_space(self.blocks.allocate_range(old, new - old).and_then(|()| self.blocks.set_len(new)));
         // The database can double before its reserve gets short. More blocks do not make it grow that much.
         if reserve(&*self.index_file, 2, &self.options)? && grow().map_err(io("extend the file of blocks"))? {
             inner.slots.grow(new / BLOCK_BYTES);
@@ -167,12 +168,13 @@ impl Store {
     }
 
     /// Notices room that others have made on the disk, which has `free_bytes` now. A full store gets no writes, so it
-    /// does not find out by itself. Also gives back the space of deleted volumes.
+    /// does not find out by itself. Also gives back the space of deleted and discarded data.
     pub fn look_for_room(self: &Arc<Self>, free_bytes: u64) -> Result<(), StoreError> {
         self.give_back()?;
         let (is_short, may_free_slots) = {
             let inner = self.reading()?;
-            let may_free_slots = inner.is_full && inner.wants_checkpoint(self.headroom());
+            let has_discards = inner.state.map.recent.discarded > 0;
+            let may_free_slots = (inner.is_full || has_discards) && inner.wants_checkpoint(self.headroom());
             (!inner.can_grow || !inner.has_reserve, may_free_slots)
         };
         if may_free_slots {

@@ -161,6 +161,13 @@ impl State {
                 let newest = blocks.iter().map(|(_, entry)| entry.version).max();
                 volume.copied = volume.copied.max(newest.unwrap_or_default());
                 let generation = volume.generation;
+                for row in blocks.chunk_by(|one, next| one.0 / ROW == next.0 / ROW) {
+                    let cleared = row.iter().filter(|(_, entry)| entry.slot == 0);
+                    if let cleared @ 1.. = cleared.fold(0, |bits, (block, _)| bits | 1 << (block % ROW)) {
+                        self.map.recent.discarded +=
+                            self.map.find(number, row[0].0 / ROW, generation, cleared)?.stored();
+                    }
+                }
                 for (block, entry) in blocks {
                     let changes = Row::Blocks(1 << (block % ROW), vec![entry]);
                     self.map.put(number, block / ROW, generation, &changes);
@@ -228,6 +235,7 @@ impl State {
                 let mut blocks = part_of(row, &piece.blocks());
                 if is_clear || !is_newer {
                     let found = self.map.find(number, row, generation, blocks)?;
+                    self.map.recent.discarded += if is_clear { found.stored() } else { 0 };
                     for block in bits(blocks) {
                         if !piece.changes(found.entries[block as usize], version) {
                             let slot = piece.entry(row * ROW + block, version).slot;

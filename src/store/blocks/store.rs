@@ -17,7 +17,7 @@ use super::journal::Journal;
 use super::medium::Medium;
 use super::repair::{Copies, DamagedBlock};
 use super::rows::Entry;
-use super::shrink::SetAside;
+use super::shrink::{SetAside, is_worth_giving_back};
 use super::slots::Slots;
 use super::space::{Listener, Room, reserve};
 use super::state::State;
@@ -344,7 +344,7 @@ impl Store {
     }
 
     fn write_checkpoint(self: &Arc<Self>, checkpoint: Checkpoint) {
-        let cleans = !checkpoint.about.cleaning.is_empty();
+        let (cleans, discarded) = (!checkpoint.about.cleaning.is_empty(), checkpoint.layer.discarded);
         let news = self.index.write(checkpoint).and_then(|done| {
             let has_reserve = reserve(&*self.index_file, 1, &self.options)?;
             let mut inner = self.changing()?;
@@ -355,6 +355,8 @@ impl Store {
             // The slots that writes free are soon needed again, unlike those of deleted volumes and snapshots.
             if cleans {
                 self.set_surplus_aside(&mut inner);
+            } else {
+                self.set_discarded_aside(&mut inner, discarded);
             }
             // Somebody else may have given back space of the disk.
             inner.can_grow = true;
@@ -475,6 +477,7 @@ impl Inner {
         let is_low = !self.can_grow && self.slots.free() < 2 * headroom;
         rows > MAX_ROWS
             || !self.state.about.cleaning.is_empty()
+            || is_worth_giving_back(self.state.map.recent.discarded, headroom)
             || (is_low && self.taken > headroom / 4)
             || (self.is_full && !self.state.map.recent.is_empty())
     }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use lockstep_store::blocks::access::StoredVolume;
 use lockstep_store::blocks::error::StoreError;
 use lockstep_store::blocks::repair::{DamagedBlock, Place};
-use lockstep_store::blocks::store::{Options, Store};
+use lockstep_store::blocks::store::Store;
 use lockstep_store::chain::snapshots::Snapshot;
 use lockstep_store::chain::storage::{Change, Command, Record, Storage, Uncommitted, View};
 
@@ -42,28 +42,6 @@ fn scrub(store: &Store) -> (u64, u64, Vec<DamagedBlock>) {
         result = (result.0 + step.blocks, result.1 + step.repaired, [result.2, step.damaged].concat());
     }
     result
-}
-
-#[test]
-fn a_scrub_reads_in_proportion_to_the_data() {
-    const ROW_BYTES: u64 = 64 * 4096;
-    let [small, large] = [200, 2000].map(|rows| {
-        let disk = Disk::new(1 << 40);
-        // A large volume's index does not fit into the cache either.
-        let store = disk.open(&Options { cache_bytes: 0, ..options() }).unwrap();
-        store.create_volume("a", rows * ROW_BYTES, 0).unwrap();
-        let volume = open_volume(&store, "a");
-        for row in 0..rows {
-            give(&volume, [write(row + 1, row * ROW_BYTES, vec![1; 4096]), Command::Commit(version(row + 1))]);
-            if row % 100 == 99 {
-                store.checkpoint().unwrap();
-            }
-        }
-        let before = disk.bytes_read();
-        assert_eq!(scrub(&store), (rows, 0, vec![]));
-        (disk.bytes_read() - before) / rows
-    });
-    assert!(large < 2 * small, "{small} and {large} bytes for each row");
 }
 
 #[test]

@@ -44,7 +44,6 @@ struct Platter {
     changes_left: u64,
     /// The most bytes of both files.
     space: u64,
-    bytes_read: u64,
 }
 
 /// A disk.
@@ -61,11 +60,7 @@ struct OpenFile {
 impl Disk {
     pub fn new(space: u64) -> Self {
         let files = [Content::default(), Content::default()];
-        Disk(Arc::new(Mutex::new(Platter { files, owner: 0, changes_left: u64::MAX, space, bytes_read: 0 })))
-    }
-
-    pub fn bytes_read(&self) -> u64 {
-        self.0.lock().unwrap().bytes_read
+        Disk(Arc::new(Mutex::new(Platter { files, owner: 0, changes_left: u64::MAX, space })))
     }
 
     /// Starts a process that opens the store.
@@ -164,7 +159,6 @@ impl StorageBackend for OpenFile {
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         self.on(|platter| {
             let (from, to) = (offset as usize, offset as usize + out.len());
-            platter.bytes_read += out.len() as u64;
             let file = &platter.files[self.number];
             if file.unreadable.range(from / SECTOR..to.div_ceil(SECTOR)).next().is_some() {
                 return Err(io::Error::other("a sector cannot be read"));

@@ -8,6 +8,7 @@ mod full_disk;
 mod killed;
 mod model;
 mod opening;
+mod scale;
 mod shared_use;
 mod shrinking;
 
@@ -41,6 +42,12 @@ fn version(number: u64) -> Version {
 fn write(number: u64, at: u64, data: Vec<u8>) -> Command {
     let change = Change::Write { at, data: Bytes::from(data) };
     Command::Append(Record { version: version(number), client: 1, request: number, generation: 0, change })
+}
+
+/// Appends a record, and commits it.
+fn commit(volume: &StoredVolume, number: u64, change: Change) {
+    let record = Record { version: version(number), client: 1, request: number, generation: 0, change };
+    give(volume, [Command::Append(record), Command::Commit(version(number))]);
 }
 
 /// Opens a volume, and ignores its events.

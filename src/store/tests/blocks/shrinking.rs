@@ -1,13 +1,15 @@
-//! The file system gets the space of deleted volumes back, and the store takes it again before it writes there.
+//! The file system gets the space of deleted and discarded data back, and the store takes it again before it writes
+//! there.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
 use lockstep_store::blocks::store::Store;
-use lockstep_store::chain::storage::{Command, Storage, View};
+use lockstep_store::chain::storage::{Change, Command, Storage, View};
 
-use crate::{give, open_volume, options, version, write};
+use crate::copies::copy;
+use crate::{commit, give, open_volume, options, version, write};
 
 const MIB: u64 = 1 << 20;
 
@@ -60,5 +62,25 @@ fn a_deleted_volume_gives_its_space_back() {
         fill(&store, "d", 20);
         assert_eq!(size(directory.path()).1, length, "the holes are used first");
         [("a", 2), ("c", 2), ("d", 20)].into_iter().for_each(|(name, mibs)| check(&store, name, mibs));
+    }
+}
+
+#[test]
+fn discarded_blocks_give_their_space_back_also_on_a_node_that_was_away() {
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let stores = directories.each_ref().map(|directory| Store::open(directory.path(), options()).unwrap());
+    fill(&stores[0], "a", 24);
+    stores[1].create_volume("a", 24 * MIB, 0).unwrap();
+    let [present, away] = stores.each_ref().map(|store| open_volume(store, "a"));
+    assert_eq!(copy(&present, &away, false), 28, "a round trip for each MiB, once the window is open");
+    check(&stores[1], "a", 24);
+
+    commit(&present, 25, Change::Clear { at: 2 * MIB, length: 22 * MIB, may_free: true });
+    assert_eq!(copy(&present, &away, false), 24);
+    for (store, directory) in stores.iter().zip(&directories) {
+        store.checkpoint().unwrap();
+        store.look_for_room(0).unwrap();
+        assert!(matches!(size(directory.path()), (2..=4, _)), "{:?}", size(directory.path()));
+        check(store, "a", 2);
     }
 }
