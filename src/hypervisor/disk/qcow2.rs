@@ -15,6 +15,9 @@ use super::image::Image;
 use super::medium::Medium;
 use super::spec::DiskSpec;
 
+/// The bytes that a discard reads at a time.
+const PUNCH_BYTES: u64 = 256 << 10;
+
 struct Qcow2Medium(FormatAccess<File>);
 
 impl Medium for Qcow2Medium {
@@ -35,9 +38,23 @@ impl Medium for Qcow2Medium {
     }
 
     // imago 0.2.6 has errors when it clears a part of a cluster: an integer underflow in an image smaller than a
-    // cluster, and a check of the rest of the cluster that does not exclude writers. So zeros are written instead.
-    fn punch(&self, _: u64, _: u64) -> io::Result<()> {
-        Err(io::ErrorKind::Unsupported.into())
+    // cluster, and a check of the rest of the cluster that does not exclude writers. So zeros are written instead,
+    // but only over other data: a sector of zeros may have no cluster, and must not get one.
+    fn punch(&self, at: u64, length: u64) -> io::Result<()> {
+        let (end, mut buffer) = (at + length, vec![0; length.min(PUNCH_BYTES) as usize]);
+        let is_zeros = |sector: &[u8; SECTOR as usize]| *sector == [0; SECTOR as usize];
+        for mut at in (at..end).step_by(PUNCH_BYTES as usize) {
+            let piece = &mut buffer[..PUNCH_BYTES.min(end - at) as usize];
+            self.read_at(piece, at)?;
+            for run in piece.as_chunks_mut().0.chunk_by_mut(|one, next| is_zeros(one) == is_zeros(next)) {
+                if !is_zeros(&run[0]) {
+                    run.as_flattened_mut().fill(0);
+                    self.write_at(run.as_flattened(), at)?;
+                }
+                at += run.len() as u64 * SECTOR;
+            }
+        }
+        Ok(())
     }
 
     fn zero(&self, _: u64, _: u64) -> io::Result<()> {
