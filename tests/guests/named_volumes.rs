@@ -1,7 +1,8 @@
-//! Tests `-v NAME:DIR` on one host: a new volume is as the image has its directory, keeps its data, and grows while the
-//! program runs.
+//! Tests `-v NAME:DIR` on one host: a new volume is as the image has its directory, keeps its data, grows while the
+//! program runs, and gives the space of deleted files back.
 
 use std::io::{BufRead, BufReader};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
@@ -138,6 +139,54 @@ fn a_volume_grows_while_its_program_runs() {
     let replayed = lockstep(at, "replay --show --root root.img x.log").output().unwrap();
     let said = String::from_utf8_lossy(&replayed.stdout) + String::from_utf8_lossy(&replayed.stderr);
     assert!(said.contains("equivalent") && said.contains("ready"), "{said}");
+}
+
+/// The MiB that a file takes.
+fn allocated(path: &Path) -> u64 {
+    path.metadata().unwrap().blocks() >> 11
+}
+
+/// The options that give a guest this host's `fstrim`, of util-linux.
+fn with_fstrim() -> String {
+    let mut ldd = Command::new("ldd");
+    ldd.arg("/sbin/fstrim");
+    let files = succeeds(ldd) + " /sbin/fstrim";
+    let files = files.split_whitespace().filter(|word| word.starts_with('/'));
+    Vec::from_iter(files.map(|file| format!("-v {file}:{file}:ro"))).join(" ")
+}
+
+#[test]
+fn deleted_files_leave_a_volume_at_the_end_and_older_ones_by_fstrim() {
+    let directory = files();
+    let (at, fstrim) = (directory.path(), with_fstrim());
+    let volume = at.join("lockstep/volumes/data.img");
+    let tool = |words: &str| {
+        let mut shell = Command::new("sh");
+        shell.args(["-ec", words]).current_dir(at);
+        succeeds(shell)
+    };
+    let fill = "cd /a; $b cp $b kept; $b cat $b $b $b $b $b $b >old; $b cp old new";
+    succeeds(script(at, "run -v data:/a:size=200M", fill));
+    let (full, file) = (allocated(&volume), (6 * Path::new("/bin/busybox").metadata().unwrap().len()) >> 20);
+    succeeds(script(at, "run -v data:/a", "$b rm /a/new"));
+    assert!(allocated(&volume) <= full - file + 1, "{} of {full} MiB", allocated(&volume));
+
+    tool("/usr/sbin/debugfs -w -R 'rm old' lockstep/volumes/data.img");
+    tool("qemu-img convert -f raw -O qcow2 lockstep/volumes/data.img data.qcow2");
+    let refusal = succeeds(script(at, &format!("run -u 999 -v data:/a {fstrim}"), "! /sbin/fstrim /a 2>&1"));
+    assert!(refusal.contains("Operation not permitted"), "{refusal}");
+    let trim = "/sbin/fstrim -v /data && ! /sbin/fstrim /dev/shm 2>&1 && $b cmp $b /data/kept";
+    let said = succeeds(script(at, &format!("record --log x.log -v data:/data {fstrim}"), trim));
+    assert!(said.contains("bytes) trimmed") && said.contains("/dev/shm: the discard operation is not"), "{said}");
+    assert!(allocated(&volume) <= full - 2 * file + 1, "{} of {full} MiB", allocated(&volume));
+    succeeds(e2fsck(at, "data", "-f -n"));
+    assert!(succeeds(lockstep(at, "replay x.log")).starts_with("equivalent"));
+
+    let before = allocated(&at.join("data.qcow2"));
+    succeeds(script(at, &format!("run --disk data.qcow2,format=qcow2,mode=separate {fstrim}"), trim));
+    assert!(allocated(&at.join("data.qcow2")) <= before + 1, "a qcow2 image does not grow");
+    tool("qemu-img convert -O raw data.qcow2 data.raw; /usr/sbin/e2fsck -f -n data.raw");
+    assert!(allocated(&at.join("data.raw")) <= full - 2 * file + 1);
 }
 
 #[test]

@@ -1,11 +1,14 @@
 //! Tests that the named volumes of a pair grow while its program runs, before and after a failover, and are valid after
-//! all processes have died.
+//! all processes have died. The space of deleted files returns to the nodes, and leaves the exports.
 
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::process::Command;
 
 use lockstep::testbed::process::Process;
+use lockstep::testbed::store::Store;
 use serde_json::Value;
-use support::console::reports;
+use support::console::{Console, reports};
 use support::eventually;
 use support::linux::busybox_image;
 
@@ -18,17 +21,19 @@ const SCRIPT: &str = "for volume in /one /two; do
 done
 busybox sleep 1000";
 
+fn host(store: &Store, root: &str, name: &str, words: &str) -> Process {
+    let common = format!("--name vm --host {name} --arbiter {} --root {root} --control 127.0.0.1:0", store.arbiter);
+    let (command, words) = words.split_once(' ').unwrap();
+    let words = format!("{command} {common} --channel 127.0.0.1:0 {words}");
+    Process::lockstep(name, None, words.split(' ')).unwrap()
+}
+
 #[test]
 fn named_volumes_grow_across_a_failover() {
     let mut store = start(None, "16M");
     let files = tempfile::tempdir().unwrap();
     let root = busybox_image(files.path(), "root", &[("run", SCRIPT)]);
-    let host = |name: &str, words: &str| {
-        let common = format!("--name vm --host {name} --arbiter {} --root {root} --control 127.0.0.1:0", store.arbiter);
-        let (command, words) = words.split_once(' ').unwrap();
-        let words = format!("{command} {common} --channel 127.0.0.1:0 {words}");
-        Process::lockstep(name, None, words.split(' ')).unwrap()
-    };
+    let host = |name: &str, words: &str| host(&store, &root, name, words);
     // `v` exists, and has no file system yet.
     let mut primary = host("a", "primary --memory 300 --timeout 5000 -v v:/one -v w:/two:size=16M -- sh /run");
     let channel = primary.address("logging channel").unwrap();
@@ -69,4 +74,38 @@ fn named_volumes_grow_across_a_failover() {
         "{checked:?}"
     );
     assert_eq!(run("/usr/sbin/debugfs -R 'cat /note'").stdout, b"/one\n");
+}
+
+/// Deletes 24 MiB when it gets a line, and then keeps committing. The file is still open when it loses its name.
+const DELETES: &str = "cd /data; busybox cp /bin/busybox kept
+busybox yes | busybox dd of=large bs=1M count=24 iflag=fullblock conv=fsync; echo written; read line
+{ busybox rm large; busybox sync; } <large
+while echo $((++number)) | busybox dd of=note conv=fsync 2>/dev/null; do busybox usleep 100000; done";
+
+#[test]
+fn a_deleted_file_leaves_the_nodes_and_the_exports_while_its_program_commits() {
+    let store = start(None, "64M");
+    let root = busybox_image(store.files.path(), "root", &[("run", DELETES)]);
+    let mut primary = host(&store, &root, "a", "primary --memory 300 --timeout 5000 -v v:/data -- sh /run");
+    let channel = primary.address("logging channel").unwrap();
+    let backup = host(&store, &root, "b", &format!("backup --primary {channel} --disk chain://v,format=volumes"));
+    let console = Console::attach(&[&primary, &backup].map(|host| host.address("console").unwrap()), None);
+    console.shows("written");
+    let mib = |path: &Path| path.metadata().unwrap().blocks() >> 11;
+    let before = Vec::from_iter(store.nodes.iter().map(|node| mib(&node.data.join("blocks"))));
+    console.type_bytes(b"\n");
+    for (node, before) in store.nodes.iter().zip(before) {
+        eventually("the node has given the space back", || {
+            (mib(&node.data.join("blocks")) + 20 <= before).then_some(())
+        });
+    }
+    primary.kill();
+    reports(&backup, "its own writes", |status| (status.disk.as_ref()?.writes > 0).then_some(()));
+
+    let copy = store.files.path().join("v.img");
+    store.volume(&format!("export v {}", copy.display())).unwrap();
+    assert!(mib(&copy) < 12, "{} MiB", mib(&copy));
+    let check = "e2fsck -y -E journal_only $0; e2fsck -f -n $0 && debugfs -R 'cat kept' $0 | cmp - /bin/busybox";
+    let checked = Command::new("sh").args(["-c", check]).arg(copy).env("PATH", "/usr/sbin:/usr/bin").output().unwrap();
+    assert!(checked.status.success(), "{checked:?}");
 }

@@ -6,6 +6,7 @@
 use crate::error::{Error, Result, corrupt};
 use crate::{Device, FileSystem};
 use alloc::vec;
+use core::ops::Range;
 
 /// A shorter run of free blocks is used only if no group has a longer one.
 const GOOD_RUN: u32 = 16;
@@ -20,24 +21,26 @@ pub(crate) enum Purpose {
 }
 
 /// 64 bits of a bitmap.
-fn word(bitmap: &[u8], at: u32) -> u64 {
+pub(crate) fn word(bitmap: &[u8], at: u32) -> u64 {
     let at = at as usize * 8;
     u64::from_le_bytes(bitmap[at..at + 8].try_into().expect("8 bytes"))
 }
 
+/// The first bit with this value in a range, or else its end.
+pub(crate) fn find_bit(word: impl Fn(u32) -> u64, Range { start: mut at, end }: Range<u32>, value: bool) -> u32 {
+    while at < end {
+        let bits = word(at / 64) ^ if value { 0 } else { !0 };
+        match bits >> (at % 64) {
+            0 => at = (at / 64 + 1) * 64,
+            rest => return end.min(at + rest.trailing_zeros()),
+        }
+    }
+    end
+}
+
 /// The first free run of `want` bits in `from..end`, or else the longest one.
 fn find_run(word: impl Fn(u32) -> u64, from: u32, end: u32, want: u32) -> Option<(u32, u32)> {
-    // The first bit with this value from `at` on.
-    let find = |mut at: u32, value: bool| {
-        while at < end {
-            let bits = word(at / 64) ^ if value { 0 } else { !0 };
-            match bits >> (at % 64) {
-                0 => at = (at / 64 + 1) * 64,
-                rest => return end.min(at + rest.trailing_zeros()),
-            }
-        }
-        end
-    };
+    let find = |at: u32, value: bool| find_bit(&word, at..end, value);
     let mut best = None;
     let mut at = find(from, false);
     while at < end {

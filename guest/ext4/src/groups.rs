@@ -5,6 +5,7 @@ use crate::error::{Result, corrupt};
 use crate::store::Block;
 use crate::superblock::Layout;
 use crate::{Device, FileSystem};
+use alloc::vec;
 use alloc::vec::Vec;
 
 const INODES_UNINITIALISED: u16 = 1;
@@ -183,6 +184,17 @@ impl<D: Device> FileSystem<D> {
 
     /// The block bitmap of a group. If `mke2fs` has not written it, creates it from the layout.
     pub(crate) fn block_bitmap(&mut self, group: &mut Group) -> Result<Block> {
+        let bitmap = self.peek_block_bitmap(group)?;
+        if group.flags & BLOCKS_UNINITIALISED != 0 {
+            self.store.fresh_block(group.block_bitmap, 0).copy_from_slice(&bitmap);
+            group.flags &= !BLOCKS_UNINITIALISED;
+            group.block_bitmap_checksum = self.layout.bitmap_checksum(&bitmap, self.layout.group_blocks);
+        }
+        Ok(bitmap)
+    }
+
+    /// The same without a change of the file system.
+    pub(crate) fn peek_block_bitmap(&mut self, group: &Group) -> Result<Block> {
         let layout = &self.layout;
         if group.flags & BLOCKS_UNINITIALISED == 0 {
             let (bits, checksum) = (layout.group_blocks, group.block_bitmap_checksum);
@@ -198,15 +210,13 @@ impl<D: Device> FileSystem<D> {
             (start + length, start + 8 * layout.block_bytes as u64),
         ];
         let bits = 8 * layout.block_bytes as u64;
-        let bitmap = self.store.fresh_block(group.block_bitmap, 0);
+        let mut bitmap = vec![0; layout.block_bytes];
         for (first, end) in taken {
             for bit in first.max(start)..end.min(start + bits) {
                 bitmap[(bit - start) as usize / 8] |= 1 << ((bit - start) % 8);
             }
         }
-        group.flags &= !BLOCKS_UNINITIALISED;
-        group.block_bitmap_checksum = self.layout.bitmap_checksum(bitmap, self.layout.group_blocks);
-        self.store.block(group.block_bitmap)
+        Ok(bitmap.into())
     }
 
     /// The inode bitmap of a group.

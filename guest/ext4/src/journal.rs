@@ -355,7 +355,7 @@ impl<D: Device> FileSystem<D> {
             } else {
                 journal.write_transaction(&mut self.store, self.time)?;
                 self.store.committed();
-                self.freed.clear();
+                self.backlog.add(core::mem::take(&mut self.freed));
                 // The next transaction must fit: its blocks, descriptors and revoked numbers.
                 let room = (journal.length - journal.head) as usize;
                 let max_logged = if self.store.was_memory_short { MIN_BLOCKS } else { LOGGED_BLOCKS };

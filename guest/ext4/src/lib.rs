@@ -10,6 +10,7 @@
 //! names, data, orphans      operations, which are atomic
 //! directory, index, hash    names in a directory, with and without index
 //! inode, extended, extents  attributes of files, and their blocks
+//! discard                   gives free blocks back to the device
 //! allocation, groups        free blocks and inodes
 //! superblock, features      the layout
 //! store                     the block cache, and the running transaction
@@ -27,6 +28,7 @@ mod allocation;
 mod bytes;
 mod data;
 mod directory;
+mod discard;
 mod error;
 mod extended;
 mod extents;
@@ -45,6 +47,7 @@ mod store;
 mod superblock;
 
 pub use directory::Entry;
+pub use discard::Trim;
 pub use error::{Error, Result};
 pub use extended::Condition;
 pub use format::{LEAST_BYTES, LOST_AND_FOUND, is_blank};
@@ -78,6 +81,11 @@ pub trait Device {
     fn write_data(&mut self, _inode: u32, offset: u64, from: &[u8]) -> core::result::Result<(), DeviceError> {
         self.write(offset, from)
     }
+    /// Tells the device that these bytes are not needed: they may read as anything until they are written again. It may
+    /// return at once, like [`write_data`](Self::write_data), and no flush need wait for it. By default it is refused.
+    fn discard(&mut self, _offset: u64, _bytes: u64) -> core::result::Result<(), DeviceError> {
+        Err(DeviceError)
+    }
     /// Makes all earlier writes durable.
     fn flush(&mut self) -> core::result::Result<(), DeviceError>;
     /// Whether the file system should keep as few blocks in memory as it can.
@@ -104,6 +112,7 @@ pub struct FileSystem<D> {
     system_blocks: Vec<(u64, u64)>,
     /// For each group, a bitmap of the blocks that the running transaction has freed.
     freed: BTreeMap<u32, Vec<u8>>,
+    backlog: discard::Backlog,
     time: i64,
     /// Whether a commit has failed.
     stopped: bool,
@@ -148,6 +157,7 @@ impl<D: Device> FileSystem<D> {
             journal: None,
             system_blocks,
             freed,
+            backlog: discard::Backlog::default(),
             time: 0,
             stopped: false,
             waits_for_space: false,

@@ -2,6 +2,7 @@
 
 mod damage;
 mod directories;
+mod discard;
 mod growth;
 mod operations;
 mod power_failure;

@@ -1,6 +1,7 @@
 //! Tests that the file system is valid after a power failure at any time, with any subset of the writes that were not
 //! flushed. The names must have the state of one moment since the last commit, and all committed contents must be
-//! present. This is tested with the recovery of this crate and of `e2fsck`.
+//! present. This is tested with the recovery of this crate and of `e2fsck`. Half of the runs discard free blocks at
+//! random moments, and any part of a discard may take effect.
 
 use std::collections::BTreeSet;
 
@@ -48,6 +49,16 @@ fn with_sequence(mut image: Vec<u8>, sequence: u32) -> Vec<u8> {
     image
 }
 
+/// Some steps of the background's discards, or a whole trim.
+fn discard(Driver { fs, random, .. }: &mut Driver<Disk>) -> Result<(), Error> {
+    if random.below(4) > 0 {
+        return (0..random.below(8)).try_for_each(|_| fs.discard_freed().map(drop));
+    }
+    let mut trim = fs.begin_trim(0, u64::MAX, 0)?;
+    while fs.trim(&mut trim)? {}
+    Ok(())
+}
+
 /// Executes operations until the power fails.
 fn work(image: Vec<u8>, random: &mut Random) -> (Disk, Expected) {
     let disk = Disk::failing(image, 8 + random.below(500));
@@ -58,7 +69,7 @@ fn work(image: Vec<u8>, random: &mut Random) -> (Disk, Expected) {
     };
     fs.set_time(crate::support::TIME);
     let mut driver = Driver::new(fs, Random::new(random.below(u64::MAX)));
-    let often = 2 + random.below(40);
+    let (often, discards) = (2 + random.below(40), random.below(2) == 0);
     expected.committed = driver.model.clone();
     let error = loop {
         expected.moments.push(driver.model.clone());
@@ -73,6 +84,8 @@ fn work(image: Vec<u8>, random: &mut Random) -> (Disk, Expected) {
                 }
             }
             result
+        } else if discards && driver.random.below(8) == 0 {
+            discard(&mut driver)
         } else {
             driver.step()
         };

@@ -22,6 +22,9 @@ use crate::sched::{self, WaitQueue};
 /// The most writes that are in flight behind their threads, and their bytes.
 const MOST_BEHIND: (usize, usize) = (32, 2 << 20);
 
+/// The most discards that are in flight.
+pub const MAX_DISCARDS: usize = 16;
+
 /// After so many changes in a row that were complete at once, the disk is taken to write early.
 const EARLY_STREAK: u8 = 8;
 
@@ -40,6 +43,10 @@ struct Requests {
     /// Completed requests, for the threads that have submitted them.
     done: RefCell<BTreeMap<u64, Result<Operation, DiskError>>>,
     behind: RefCell<BTreeMap<u64, Behind>>,
+    /// The discards in flight, and the number of those that have failed.
+    discards: RefCell<BTreeSet<u64>>,
+    failed_discards: Cell<u64>,
+    flushes: Cell<u64>,
     completed: WaitQueue,
     /// Whether there are new requests that the disk was not notified of. It checks for them by itself when the
     /// processor sleeps.
@@ -65,8 +72,9 @@ pub struct Disk {
 /// Finds the machine's disk, if it has one. Called once.
 pub fn find() -> Option<Disk> {
     let disk = RefCell::new(lockstep_disk::Disk::find()?);
-    let (done, behind, unseen, streak) = Default::default();
-    let requests = Rc::new(Requests { disk, done, behind, completed: WaitQueue::new(), unseen, streak });
+    let (done, behind, discards, failed_discards, flushes, completed, unseen, streak) = Default::default();
+    let requests =
+        Rc::new(Requests { disk, done, behind, discards, failed_discards, flushes, completed, unseen, streak });
     *REQUESTS.borrow_mut() = Some(requests.clone());
     let sectors = requests.disk.borrow().shape().sectors;
     Some(Disk { requests, first: 0, sectors, failed: Rc::default(), status: None, lacked_space: Cell::new(false) })
@@ -77,12 +85,30 @@ pub fn writes_early() -> bool {
     REQUESTS.borrow_mut().as_ref().is_some_and(|requests| requests.streak.get() >= EARLY_STREAK)
 }
 
+/// The number of flushes so far.
+pub fn flushes() -> u64 {
+    REQUESTS.borrow_mut().as_ref().map_or(0, |requests| requests.flushes.get())
+}
+
+/// Waits until no discard is in flight. Returns how many have failed since the boot.
+pub fn await_discards() -> u64 {
+    let Some(requests) = REQUESTS.borrow_mut().clone() else { return 0 };
+    let failures = || requests.discards.borrow().is_empty().then(|| requests.failed_discards.get());
+    sched::wait_uninterrupted(&requests.completed, failures)
+}
+
 /// Wakes the threads whose requests are complete.
 pub fn poll() {
     let Some(requests) = REQUESTS.borrow_mut().clone() else { return };
     let mut any = false;
     while let Some(done) = requests.disk.borrow_mut().poll() {
         match (requests.behind.borrow_mut().remove(&done.number), done.result) {
+            (None, result) if requests.discards.borrow_mut().remove(&done.number) => {
+                if let Err(error) = result {
+                    report!("linux: volume: cannot discard free blocks: {error}");
+                    requests.failed_discards.update(|count| count + 1);
+                }
+            }
             (None, result) => drop(requests.done.borrow_mut().insert(done.number, result.map(|()| done.operation))),
             (Some(_), Ok(())) => {}
             (Some(Behind { inode, failed, .. }), Err(error)) => {
@@ -155,6 +181,16 @@ impl Disk {
     /// Whether it is read-only.
     pub fn is_read_only(&self) -> bool {
         self.requests.disk.borrow().shape().read_only
+    }
+
+    /// Whether it is a named volume.
+    pub fn is_named(&self) -> bool {
+        self.status.is_some()
+    }
+
+    /// Whether it takes discards.
+    pub fn can_discard(&self) -> bool {
+        self.requests.disk.borrow().shape().most_discard > 0
     }
 
     fn most_bytes(&self) -> usize {
@@ -259,7 +295,21 @@ impl Device for Disk {
         Ok(())
     }
 
+    fn discard(&mut self, offset: u64, bytes: u64) -> Result<(), DeviceError> {
+        let Requests { disk, discards, completed, .. } = &*self.requests;
+        let [first, end] = [offset, offset + bytes].map(|at| self.first + at / SECTOR as u64);
+        // A disk without discards refuses the first request.
+        let most = u64::from(disk.borrow().shape().most_discard.max(1));
+        for sector in (first..end).step_by(most as usize) {
+            sched::wait_uninterrupted(completed, || (discards.borrow().len() < MAX_DISCARDS).then_some(()));
+            let number = self.submit(Operation::Discard { sector, sectors: most.min(end - sector) as u32 })?;
+            discards.borrow_mut().insert(number);
+        }
+        Ok(())
+    }
+
     fn flush(&mut self) -> Result<(), DeviceError> {
+        self.requests.flushes.update(|count| count + 1);
         group_commit::on_flush();
         // The disk's flush covers only writes that are complete.
         self.wait_for_writes(|behind| behind.values().all(|write| !Rc::ptr_eq(&write.failed, &self.failed)));

@@ -1,6 +1,7 @@
 //! The file tree: the interface of file systems, and the files in use. Nothing here knows the running process.
 
 mod dentry;
+pub mod discard;
 pub mod disk;
 mod entries;
 pub mod files;

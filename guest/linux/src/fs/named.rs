@@ -12,11 +12,11 @@ use lockstep_ext4::{Changes, Condition, Device, Error, FileSystem, LOST_AND_FOUN
 use lockstep_runtime::report;
 use lockstep_runtime::single::Single;
 
+use super::discard::Discarder;
 use super::disk::Disk;
 use super::volume::{self, System, Volume, errno};
 use super::{Dentry, New, Node, TYPE, mode};
 use crate::errno::{Answer, EIO};
-use crate::sched::{self, WaitQueue};
 use crate::{clock, random};
 
 /// The time between two looks at the sizes. Each look puts a sector into the log.
@@ -76,11 +76,11 @@ pub fn mount(disk: &Disk, slot: u64, place: &Rc<Dentry>, read_only: bool) -> Ans
     Ok(())
 }
 
-/// A kernel thread that follows the sizes of the volumes.
+/// A kernel thread that follows the sizes of the volumes, and discards what they free.
 pub extern "C" fn watch() -> ! {
-    let (mut all, nobody) = (core::mem::take(&mut *NAMED.borrow_mut()), WaitQueue::new());
+    let (mut all, mut discarder) = (core::mem::take(&mut *NAMED.borrow_mut()), Discarder::default());
     loop {
-        sched::sleep(&nobody, Some(clock::now_ns() + WATCH_NS));
+        discarder.run_until(clock::now_ns() + WATCH_NS);
         for named in &mut all {
             // The disk reports its failures itself, and the next look tries again.
             let _ = named.look();

@@ -74,8 +74,13 @@ static VOLUMES: Single<Vec<Rc<Volume>>> = Single::new(Vec::new());
 
 static IS_ENDING: AtomicBool = AtomicBool::new(false);
 
-fn volumes() -> Vec<Rc<Volume>> {
+pub(super) fn volumes() -> Vec<Rc<Volume>> {
     VOLUMES.borrow_mut().clone()
+}
+
+/// The volume that a file is on.
+pub fn of(node: &dyn Node) -> Option<Rc<Volume>> {
+    node.as_any().downcast_ref::<VolumeNode>().map(|node| node.volume.clone())
 }
 
 pub(super) fn errno(error: Error) -> Errno {
@@ -159,6 +164,7 @@ pub fn unmount() {
             report!("linux: volume: {error}");
         }
     }
+    super::discard::finish();
 }
 
 /// From now on, changes are written back almost at once.
@@ -228,7 +234,7 @@ impl Volume {
     }
 
     /// Locks the file system, and writes what must precede a commit.
-    fn lock_to_commit(&self) -> Locked<'_, System> {
+    pub(super) fn lock_to_commit(&self) -> Locked<'_, System> {
         let mut system = self.lock();
         while !self.rewritten.borrow().is_empty() {
             for node in self.rewritten.take().into_iter().filter_map(|number| self.cached(number)) {
@@ -270,7 +276,8 @@ impl Volume {
             drop(node);
             self.failed.borrow_mut().remove(&number);
             match system.release(number) {
-                Ok(()) => {}
+                // Its blocks can be discarded only after a commit.
+                Ok(()) => self.change(),
                 Err(_) if system.waits_for_space() => self.unlinked.borrow_mut().push(number),
                 Err(error) => report!("linux: volume: {error}"),
             }

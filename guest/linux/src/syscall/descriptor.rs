@@ -3,25 +3,26 @@
 use alloc::rc::Rc;
 
 use linux_raw_sys::general::{
-    F_ADD_SEALS, F_DUPFD, F_DUPFD_CLOEXEC, F_GET_SEALS, F_GETFD, F_GETFL, F_GETLEASE, F_GETLK, F_GETOWN, F_GETOWN_EX,
-    F_GETPIPE_SZ, F_GETSIG, F_NOTIFY, F_OFD_GETLK, F_OFD_SETLK, F_OFD_SETLKW, F_OWNER_PGRP, F_OWNER_PID,
+    CAP_SYS_ADMIN, F_ADD_SEALS, F_DUPFD, F_DUPFD_CLOEXEC, F_GET_SEALS, F_GETFD, F_GETFL, F_GETLEASE, F_GETLK, F_GETOWN,
+    F_GETOWN_EX, F_GETPIPE_SZ, F_GETSIG, F_NOTIFY, F_OFD_GETLK, F_OFD_SETLK, F_OFD_SETLKW, F_OWNER_PGRP, F_OWNER_PID,
     F_SEAL_FUTURE_WRITE, F_SEAL_GROW, F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_WRITE, F_SETFD, F_SETFL, F_SETLEASE, F_SETLK,
     F_SETLKW, F_SETOWN, F_SETOWN_EX, F_SETPIPE_SZ, F_SETSIG, FASYNC, FD_CLOEXEC, O_APPEND, O_CLOEXEC, O_DIRECT,
     O_NOATIME, O_NONBLOCK, O_WRONLY, RLIMIT_NOFILE,
 };
-use linux_raw_sys::ioctl::{FIOASYNC, FIOCLEX, FIONBIO, FIONCLEX, FIONREAD};
+use linux_raw_sys::ioctl::{FIOASYNC, FIOCLEX, FIONBIO, FIONCLEX, FIONREAD, FITRIM};
 
 use crate::arch::entry::Registers;
 use crate::errno::{Answer, EBADF, EBUSY, EINVAL, ENOTTY, EPERM};
 use crate::event::lease;
 use crate::event::sigio::{self, Owner};
-use crate::fs::files::{Open, Regular};
-use crate::fs::{Change, locks};
+use crate::fs::files::{Directory, Open, Regular};
+use crate::fs::{Change, discard, locks, volume};
 use crate::ipc::pipe::{self as pipes, End};
 use crate::memory::{Area, Backing, user};
 use crate::paths::permission;
 use crate::process::descriptors::Files;
 use crate::process::{self, Process, credentials, limits, thread};
+use crate::signal;
 use crate::syscall::socket;
 
 /// Flags of `close_range`: stop sharing the descriptors first; close them only at `execve`.
@@ -182,8 +183,17 @@ pub fn ioctl(r: &mut Registers) -> Answer {
         FIONREAD if open.file.as_any().is::<Regular>() => {
             user::put(argument, open.attributes().size.wrapping_sub(open.position.get()) as u32).map(|()| 0)
         }
+        FITRIM if open.file.as_any().is::<Regular>() || open.file.as_any().is::<Directory>() => trim(&open, argument),
         request => open.file.control(request, argument),
     }
+}
+
+fn trim(open: &Open, argument: u64) -> Answer {
+    let volume = open.dentry.as_ref().and_then(|dentry| volume::of(&*dentry.node)).ok_or(ENOTTY)?;
+    credentials::require(CAP_SYS_ADMIN)?;
+    let range @ [start, _, min_bytes] = user::get::<[u64; 3]>(argument)?;
+    let bytes = discard::trim(&volume, range, || signal::is_due(&thread::current()))?;
+    user::put(argument, [start, bytes, min_bytes]).map(|()| 0)
 }
 
 pub fn pipe(r: &mut Registers) -> Answer {

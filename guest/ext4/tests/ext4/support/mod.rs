@@ -15,6 +15,9 @@ use tempfile::TempDir;
 /// The time that the tests set.
 pub const TIME: i64 = 1_800_000_000_123_456_789;
 
+/// What discarded bytes read as. Zeros would look like a hole of a file.
+pub const DISCARDED: u8 = 0xdd;
+
 #[derive(Default)]
 struct State {
     now: Vec<u8>,
@@ -147,6 +150,10 @@ impl Device for Disk {
             state.pending.push((offset, from.to_vec()));
         }
         powered
+    }
+
+    fn discard(&mut self, offset: u64, bytes: u64) -> Result<(), DeviceError> {
+        self.write(offset, &vec![DISCARDED; bytes as usize])
     }
 
     fn flush(&mut self) -> Result<(), DeviceError> {
