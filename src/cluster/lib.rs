@@ -18,6 +18,7 @@
 //! | `upgrade` | replaces the processes of an earlier version, one by one |
 //! | `docker_api` | answers at a service's `docker.sock` |
 //! | `compose` | runs the services of a Compose project as VMs |
+//! | `prune` | removes the pulled images that nothing needs |
 //! | `released` | keeps the paths of earlier releases working |
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
 #![allow(clippy::disallowed_methods, reason = "this module connects lockstep with the host")]
@@ -42,6 +43,8 @@ pub mod local_system;
 #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
 pub mod membership;
 pub mod operations;
+#[doc(hidden)]
+pub mod prune;
 pub mod records;
 mod released;
 pub mod scheduling;

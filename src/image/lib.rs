@@ -16,6 +16,7 @@ pub mod erofs;
 #[doc(hidden)]
 pub mod extended;
 pub mod host;
+mod in_use;
 pub mod oci;
 pub mod program;
 pub mod reference;

@@ -5,7 +5,7 @@
 //! | `names/HASH.json` | a [`Pulled`]; it is written last, and removed first |
 //! | `blobs/FUNCTION-HASH` | a layer or a configuration, as the registry has it; `.partial` while it is downloaded |
 //! | `roots/DIGEST.img` | the root image that was made of them |
-//! | `lock` | shared by pulls, and exclusive while files are deleted |
+//! | `lock` | shared by pulls and look-ups, and exclusive while files are deleted |
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -17,6 +17,7 @@ use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::in_use;
 use super::oci::Digest;
 use super::reference::{Reference, Version};
 use super::roots::{RootId, Roots};
@@ -39,6 +40,12 @@ impl Pulled {
     /// Its name with its digest in place of a tag.
     pub fn pinned(&self) -> Option<Reference> {
         Some(Reference { version: Version::Digest(self.digest.clone()), ..self.name.parse().ok()? })
+    }
+
+    /// Whether it is named by its digest, as an image is whose tag has moved on.
+    #[doc(hidden)]
+    pub fn is_untagged(&self) -> bool {
+        matches!(self.name.parse(), Ok(Reference { version: Version::Digest(_), .. }))
     }
 }
 
@@ -99,14 +106,18 @@ impl Store {
         Ok(self.list()?.into_iter().filter(is_meant).collect())
     }
 
-    /// The image with this name, if its root image is there and intact.
+    /// The image with this name, if its root image is there and intact. It is not pruned while this process runs.
     pub fn find(&self, name: &Reference) -> io::Result<Option<Pulled>> {
-        Ok(self.named(name)?.into_iter().find(|image| self.roots().is_intact(image.root)))
+        // Nobody prunes a store that is read-only.
+        let _held = self.hold().ok();
+        let found = self.named(name)?.into_iter().find(|image| self.roots().is_intact(image.root));
+        Ok(found.inspect(|image| in_use::keep_open(self.roots().path(image.root))))
     }
 
     /// Records an image whose files are in the store. The image that had its tag before keeps a name by its digest,
     /// because recordings may need it.
     pub fn add(&self, image: &Pulled) -> anyhow::Result<()> {
+        in_use::keep_open(self.roots().path(image.root));
         let before = self.named(&image.name.parse()?)?.into_iter().filter(|before| before.root != image.root);
         let before = before.filter_map(|before| Some(Pulled { name: before.pinned()?.to_string(), ..before }));
         for image in before.chain([image.clone()]) {
@@ -144,23 +155,52 @@ impl Store {
 
     /// Removes a name, and all files that no other name needs. Returns the images that had it. Waits for running pulls.
     pub fn remove(&self, name: &Reference) -> io::Result<Vec<Pulled>> {
-        let lock = self.lock_file()?;
-        lock.lock()?;
-        let removed = self.named(name)?;
-        if removed.is_empty() {
-            return Ok(removed);
-        }
-        let delete = |path: &Path| fs::remove_file(path).map_err(|error| naming(path, error));
-        removed.iter().try_for_each(|image| delete(&self.record(&image.name)))?;
-        let mut needed = BTreeSet::new();
-        for image in self.list()? {
-            needed.extend(image.blobs.iter().map(|blob| self.blob(blob)).chain([self.roots().path(image.root)]));
-        }
-        for part in ["blobs", "roots"] {
-            let files = files_in(&self.directory.join(part))?;
-            files.iter().filter(|path| !needed.contains(*path)).try_for_each(|path| delete(path))?;
+        let (exclusive, removed) = (self.lock()?, self.named(name)?);
+        if !removed.is_empty() {
+            exclusive.remove(&removed, &exclusive.garbage(&removed)?)?;
         }
         Ok(removed)
+    }
+
+    /// Waits for running pulls. Later ones, and look-ups, wait while the result lives.
+    #[doc(hidden)]
+    pub fn lock(&self) -> io::Result<Exclusive<'_>> {
+        let file = self.lock_file()?;
+        file.lock().map(|()| Exclusive { store: self, _lock: file })
+    }
+}
+
+/// The right to delete files of a store.
+#[doc(hidden)]
+pub struct Exclusive<'a> {
+    store: &'a Store,
+    _lock: File,
+}
+
+impl Exclusive<'_> {
+    /// Those of these root images that a running process has found, pulled or opened.
+    pub fn in_use(&self, roots: &[PathBuf]) -> io::Result<BTreeSet<PathBuf>> {
+        let if_open = |path: &PathBuf| in_use::is_open(path).map(|is_open| is_open.then(|| path.clone())).transpose();
+        roots.iter().filter_map(if_open).collect()
+    }
+
+    /// The files that no name but these needs. They include what interrupted pulls have left.
+    pub fn garbage(&self, removed: &[Pulled]) -> io::Result<Vec<PathBuf>> {
+        let (store, mut needed) = (self.store, BTreeSet::new());
+        for image in store.list()?.iter().filter(|image| !removed.contains(image)) {
+            needed.extend(image.blobs.iter().map(|blob| store.blob(blob)).chain([store.roots().path(image.root)]));
+        }
+        let files = [files_in(&store.directory.join("blobs"))?, files_in(store.roots().directory())?];
+        Ok(files.into_iter().flatten().filter(|path| !needed.contains(path)).collect())
+    }
+
+    /// Removes these names, and then files of their [`garbage`](Self::garbage).
+    pub fn remove(&self, removed: &[Pulled], files: &[PathBuf]) -> io::Result<()> {
+        for path in removed.iter().map(|image| self.store.record(&image.name)).chain(files.iter().cloned()) {
+            in_use::release(&path);
+            fs::remove_file(&path).map_err(|error| naming(&path, error))?;
+        }
+        Ok(())
     }
 }
 

@@ -36,6 +36,7 @@ mod pods;
 mod portable;
 mod processor;
 mod programs;
+mod prune;
 mod pull;
 mod qemu_boot;
 mod qemu_disk;

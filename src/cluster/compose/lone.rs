@@ -42,7 +42,7 @@ const LINGER: Duration = Duration::from_secs(3);
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 /// Keeps the daemon from ending.
-pub(super) struct InUse {
+pub(crate) struct InUse {
     _lock: File,
 }
 
@@ -165,6 +165,12 @@ pub(super) async fn open() -> anyhow::Result<(Managed, InUse)> {
     let log = host.0.join("log");
     let managed = ready.with_context(|| format!("this machine's agent does not start (see {})", log.display()))?;
     Ok((managed, InUse { _lock: lock }))
+}
+
+/// The same, unless this user has never had one.
+pub(crate) async fn open_if_used() -> anyhow::Result<Option<(Managed, InUse)>> {
+    let is_used = volumes::data_directory("compose").is_ok_and(|directory| directory.join("host/arbiter").exists());
+    if is_used { open().await.map(Some) } else { Ok(None) }
 }
 
 /// Keeps the private cluster running until a signal arrives, and prints its arbiter for other commands.

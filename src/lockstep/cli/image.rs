@@ -4,13 +4,17 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::prune::Pruned;
 use lockstep_hypervisor::output::visible;
+use lockstep_hypervisor::process::runtime;
 use lockstep_image::cache;
 use lockstep_image::container::{self, Config};
 use lockstep_image::reference::Reference;
 use lockstep_image::store::{Pulled, Store};
 use lockstep_image::tree::{Data, Kind, Tree};
 
+use super::args::own_cluster::default_arbiter;
 use super::args::pull::{self, Policy};
 use super::tables::Table;
 
@@ -46,6 +50,18 @@ enum ImageCommand {
         /// Their names
         #[arg(value_name = "IMAGE", required = true)]
         images: Vec<Reference>,
+    },
+    /// Remove the pulled images that have no tag, such as those that a later pull or build has superseded
+    ///
+    /// It keeps what running processes need, and the VMs of this computer's cluster and of its Compose projects, with
+    /// their logs, rollbacks and recordings of --keep-last. It cannot know your own recordings, snapshots and archives.
+    Prune {
+        /// Also keep what the VMs of this arbiter need
+        #[arg(long, value_name = "URI", env = "LOCKSTEP_ARBITER", hide_env_values = true)]
+        arbiter: Option<ArbiterUri>,
+        /// Only list what would be removed
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Create an image from a directory, an archive or a container image
     ///
@@ -83,6 +99,7 @@ pub fn run(args: ImageArgs) -> anyhow::Result<ExitCode> {
         }
         ImageCommand::List { json } => super::print(&list(json)?)?,
         ImageCommand::Remove { images } => images.iter().try_for_each(remove)?,
+        ImageCommand::Prune { arbiter, dry_run } => prune(arbiter, dry_run)?,
         ImageCommand::Make { out, from, rewrite } => {
             let place = out.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
             cache::write_with(&lockstep_image::files(&from, place)?, &out, rewrite)?;
@@ -107,6 +124,23 @@ fn remove(name: &Reference) -> anyhow::Result<()> {
     let removed = Store::open()?.remove(name)?;
     anyhow::ensure!(!removed.is_empty(), "there is no image {name} (lockstep image list)");
     Ok(super::print(&removed.iter().map(|image| format!("removed {}\n", image.name)).collect::<String>())?)
+}
+
+fn prune(arbiter: Option<ArbiterUri>, is_dry_run: bool) -> anyhow::Result<()> {
+    let mut arbiters = Vec::from_iter(arbiter.into_iter().chain(default_arbiter()));
+    arbiters.dedup_by_key(|arbiter| arbiter.to_string());
+    let Pruned { kept, removed, bytes } = runtime()?.block_on(lockstep_cluster::prune::prune(&arbiters, is_dry_run))?;
+    if !removed.is_empty() {
+        note!(
+            "warning: lockstep cannot know your own recordings, snapshots and archives. If one needs a removed image, \
+             pull it again by the name below"
+        );
+    }
+    let (remove, free) = if is_dry_run { ("would remove", "would free") } else { ("removed", "freed") };
+    let mut text: String =
+        kept.iter().map(|(image, user)| format!("kept {} for {}\n", image.name, visible(user))).collect();
+    text.extend(removed.iter().map(|image| format!("{remove} {}\n", image.name)));
+    Ok(super::print(&format!("{text}{free} {}\n", indicatif::HumanBytes(bytes)))?)
 }
 
 /// The root image of the pulled image with this name, unless there is such a file.

@@ -13,6 +13,7 @@ use super::{Directory, FilesError, image_name};
 use crate::files;
 use crate::state::{View, Vm};
 
+pub(crate) use self::open::cluster;
 pub use self::open::{open, open_for};
 
 /// The number of hosts that get a new image from its operator, so that it survives the loss of one. The others fetch it.
