@@ -40,15 +40,16 @@ fn prunes(user: &User, options: &str, expected: &[String]) {
 fn a_running_vm_and_its_recordings_keep_their_image() {
     let user = User::with("app:1", &version(1));
     let first = pull(&user, 1);
-    let mut vm = start(&user, "run -m 300 --network none --keep-last 5s --control 127.0.0.1:0 app:1");
-    let console = vm.address("console").unwrap();
+    let name = format!("prune-{}", std::process::id());
+    let mut vm = start(&user, &format!("run --name {name} -m 300 --network none --keep-last 5s app:1"));
+    vm.hears("that it runs", |line| line.contains("attached").then_some(())).unwrap();
     let [second, _] = [2, 3].map(|number| pull(&user, number));
     let running = format!("kept {first} for a running process");
     prunes(&user, "--dry-run", &[running.clone(), format!("would remove {second}")]);
     user.is_refused("image prune --arbiter ./not/there", "cannot tell which images the cluster needs");
     prunes(&user, "", &[running, format!("removed {second}")]);
 
-    eventually("a recording", || user.run(&format!("save {console}"), &[]).status.success().then_some(()));
+    eventually("a recording", || user.run(&format!("save {name}"), &[]).status.success().then_some(()));
     vm.kill();
     prunes(&user, "", &[format!("kept {first} for a recording")]);
     fs::remove_dir_all(user.home.path().join(".local/state/lockstep/recordings")).unwrap();
