@@ -216,7 +216,7 @@ impl<D: Device> FileSystem<D> {
                 bitmap[(bit - start) as usize / 8] |= 1 << ((bit - start) % 8);
             }
         }
-        Ok(bitmap.into())
+        Ok(Block::new(bitmap.into()))
     }
 
     /// The inode bitmap of a group.
