@@ -175,6 +175,8 @@ impl HostLog {
         let (steps, inbox) = mpsc::channel(STEPS);
         let work = work(self.catalogue.clone(), self.vm.clone(), steps.clone());
         self.steps = Some(inbox);
+        // A task that has ended keeps its memory until it is joined.
+        while self.tasks.try_join_next().is_some() {}
         self.tasks.spawn(task::any(async move {
             if let Err(error) = work.await {
                 // The driver has gone if this fails.
