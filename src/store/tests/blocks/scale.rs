@@ -21,7 +21,7 @@ use crate::{commit, give, open_volume, options, version};
 
 const ROW: u64 = 64;
 const ROW_BYTES: u64 = ROW * BLOCK_BYTES;
-const COUNTS: [&str; 3] = ["bytes read or written", "bytes allocated or punched", "steps"];
+const COUNTS: [&str; 4] = ["bytes read", "bytes written", "bytes allocated or punched", "steps"];
 
 /// A file that neither flushes nor allocates, but counts the bytes whose space it is asked to change.
 #[derive(Debug)]
@@ -84,7 +84,7 @@ enum Growth {
 #[derive(Default)]
 struct Meter {
     allocated: Arc<AtomicU64>,
-    costs: Vec<(&'static str, Growth, [u64; 3])>,
+    costs: Vec<(&'static str, Growth, [u64; 4])>,
 }
 
 impl Meter {
@@ -102,16 +102,16 @@ impl Meter {
     }
 
     /// The stores have no threads, so Linux counts all their I/O for this one.
-    fn counts(&self) -> [u64; 2] {
+    fn counts(&self) -> [u64; 3] {
         let text = std::fs::read_to_string("/proc/thread-self/io").unwrap();
-        let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok()).unwrap();
-        [field("rchar: ") + field("wchar: "), self.allocated.load(SeqCst)]
+        let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.parse().ok()).unwrap();
+        [field("rchar: "), field("wchar: "), self.allocated.load(SeqCst)]
     }
 
     /// `work` returns the number of its steps.
     fn measure(&mut self, name: &'static str, growth: Growth, work: impl FnOnce() -> u64) {
         let (before, steps, after) = (self.counts(), work(), self.counts());
-        self.costs.push((name, growth, [after[0] - before[0], after[1] - before[1], steps]));
+        self.costs.push((name, growth, [after[0] - before[0], after[1] - before[1], after[2] - before[2], steps]));
     }
 }
 
@@ -137,7 +137,7 @@ fn scrub(store: &Store) -> (u64, u64) {
 }
 
 /// The life of a volume.
-fn costs(rows: u64) -> Vec<(&'static str, Growth, [u64; 3])> {
+fn costs(rows: u64) -> Vec<(&'static str, Growth, [u64; 4])> {
     let (mut meter, data) = (Meter::default(), Bytes::from(vec![7; BLOCK_BYTES as usize]));
     let (directory, store, volume) = meter.create(rows);
     meter.measure("fill", Growth::Linear, || {
