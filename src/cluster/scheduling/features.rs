@@ -19,6 +19,8 @@ use crate::spec::{Card, Guest, Spec};
 use crate::state::View;
 
 const LABEL: &str = "lockstep-features";
+/// See [`all_reboot_alone`].
+const REBOOT_ALONE: &str = "reboot-alone";
 
 /// Whether it is newer than the label, so that an agent without it cannot even read a specification with it.
 pub(crate) fn is_announced(feature: Feature) -> bool {
@@ -34,6 +36,7 @@ fn setting_names() -> BTreeSet<&'static str> {
 pub(crate) fn label() -> (String, String) {
     let mut all = Vec::from_iter(setting_names().into_iter().map(Feature::of_setting));
     all.extend(Feature::OF_AGENTS);
+    all.push(Feature::of_setting(REBOOT_ALONE));
     (LABEL.into(), Features::from_iter(all.into_iter().filter(|feature| is_announced(*feature))).to_string())
 }
 
@@ -60,6 +63,11 @@ pub(crate) fn check_all(view: &View, needed: &[Feature]) -> Result<(), Lack> {
     view.hosts.values().filter_map(|host| host.record.as_ref()).try_for_each(|agent| check(agent, needed))
 }
 
+/// Whether all agents that run boot a VM again although no host can be its backup. Those up to release 0.6 wait for one.
+pub(crate) fn all_reboot_alone(view: &View) -> bool {
+    check_all(view, &[Feature::of_setting(REBOOT_ALONE)]).is_ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -84,6 +92,15 @@ mod tests {
             assert_eq!(refusal, format!("the agent of a is too old for {named}: upgrade it first"));
             check(&Host { labels: [label()].into(), ..agent(env!("CARGO_PKG_VERSION")) }, &needed).unwrap();
         }
+    }
+
+    #[test]
+    fn an_agent_of_release_0_6_does_not_reboot_a_vm_alone() {
+        let mut view = View::default();
+        view.hosts.entry("a".into()).or_default().record = Some(Host { labels: [label()].into(), ..agent("0.7.0") });
+        assert!(all_reboot_alone(&view));
+        view.hosts.entry("b".into()).or_default().record = Some(agent("0.6.0"));
+        assert!(!all_reboot_alone(&view));
     }
 
     #[test]

@@ -5,6 +5,7 @@ use anyhow::{anyhow, bail, ensure};
 use super::bootable;
 use super::found::Found;
 use crate::records::placement::Placement;
+use crate::scheduling::features::all_reboot_alone;
 use crate::spec::Spec;
 use crate::state::Condition;
 
@@ -81,7 +82,7 @@ pub(super) async fn update(found: &Found<'_>, wanted: Spec, [primary, backup]: H
     // The hosts that its first boot preferred may be gone.
     let anywhere = Spec { primary: primary.map(String::from), backup: backup.map(String::from), ..wanted.clone() };
     let lacks_backup = running.backups > 0 && found.vm.condition() == Condition::Unprotected;
-    bootable::check_hosts(found.view, name, &anywhere, !stops || lacks_backup)?;
+    bootable::check_hosts(found.view, name, &anywhere, !stops || (lacks_backup && all_reboot_alone(found.view)))?;
     if stops {
         let checked = bootable::check_guest(found.view, running, &wanted).await;
         // As text, so that the exit status is that of a failed update and not `run`'s for a missing program.
