@@ -288,6 +288,11 @@ impl Coordinator {
         }
     }
 
+    /// Whether a cut holds all outputs.
+    pub fn is_cut(&self) -> bool {
+        self.cut.is_some()
+    }
+
     /// Whether the guest's first entry has to be a pause, which [`Effect::ResumeGuest`] ends.
     pub fn starts_paused(&self) -> bool {
         self.starts_paused

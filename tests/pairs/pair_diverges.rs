@@ -104,6 +104,7 @@ fn a_primary_that_cannot_write_the_next_snapshot_says_so_and_gets_a_backup_once_
     let primary = Process::start("primary", command, None).unwrap();
     diverges(&vm, &primary, || std::fs::remove_dir_all(&temporary).unwrap());
     reports(&primary, "the reason", |status| status.waits_for.as_ref()?.contains("No such file").then_some(()));
+    reports(&primary, "that only a join waits", |status| status.blocked_by().is_none().then_some(()));
     std::fs::create_dir(&temporary).unwrap();
     let _next = vm.backup(&vm.hosts[1], &primary.channel().unwrap(), &[]).unwrap();
     reports(&primary, "protection", |status| (status.state.as_str() == "protected").then_some(()));

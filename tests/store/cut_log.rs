@@ -45,7 +45,7 @@ fn cuts_without_snapshot(store: &Store, vm: &mut Logged, console: &Console, scra
     cuts(vm, console, b'v');
     hears(vm, "no new snapshot");
     reports(&vm.hosts[0].1, "why it is stalled", |status| {
-        status.waits_for.clone().filter(|it| it.contains("a new snapshot") && it.contains("No such file"))
+        status.blocked_by().filter(|it| it.contains("a new snapshot") && it.contains("No such file")).map(str::to_owned)
     });
 }
 

@@ -336,6 +336,12 @@ fn a_vm_whose_writes_do_not_complete_is_stalled_and_no_loss_is_called_survived()
 }
 
 #[test]
+fn a_vm_is_not_stalled_while_only_a_join_waits() {
+    let health = after(|seen| status(seen, "a").waits_for = Some("a pause (only a new backup waits)".into()));
+    assert_ne!(health.vms["db"].state, VmState::Stalled);
+}
+
+#[test]
 fn a_log_that_cannot_be_shortened_is_a_risk() {
     let status = SnapshotStatus { failure: Some("its disk is full".into()), lacks_room: true };
     let health = after(|seen| seen.snapshots.extend([("db".into(), status)]));

@@ -151,7 +151,7 @@ impl Case<'_> {
     }
 
     fn waits(&self, replica: &Replica) -> Option<String> {
-        Some(format!("it waits for {}", self.status(replica)?.waits_for.as_ref()?))
+        Some(format!("it waits for {}", self.status(replica)?.blocked_by()?))
     }
 
     fn is_silent(&self, replica: &Replica) -> bool {

@@ -255,8 +255,16 @@ pub struct Status {
 
 /// The kind that preemptions have in [`Status::log_kinds`] while the guest runs in safe mode.
 pub(crate) const SAFE_MODE: &str = "safe-mode";
+/// The end of [`Status::waits_for`] while the guest serves, and only a new backup has to wait.
+pub(crate) const ONLY_JOIN_WAITS: &str = " (only a new backup waits)";
 
 impl Status {
+    /// What this host waits for, if that keeps it from doing its work.
+    #[doc(hidden)]
+    pub fn blocked_by(&self) -> Option<&str> {
+        self.waits_for.as_deref().filter(|it| !it.ends_with(ONLY_JOIN_WAITS))
+    }
+
     /// What the [safe mode](lockstep_machine::machine::safe_mode) logs, if the guest runs in it on this host.
     pub fn safe_mode(&self) -> Option<&LogKindStatus> {
         self.log_kinds.iter().find(|kind| kind.kind == SAFE_MODE)

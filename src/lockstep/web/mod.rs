@@ -122,7 +122,7 @@ fn of_replica(status: Result<Status, request::RequestError>) -> Report {
 
 /// Whether a replica runs or protects its VM; otherwise why not.
 fn readiness(status: &Status) -> Result<(), String> {
-    if let Some(waits_for) = &status.waits_for {
+    if let Some(waits_for) = status.blocked_by() {
         return Err(format!("waits for {waits_for}"));
     }
     match (status.role, status.state) {

@@ -15,6 +15,7 @@ use crate::host::PairError;
 use crate::host::machine_log::HostLog;
 use crate::host::machine_log::snapshots::{Schedule, SnapshotThread};
 use crate::host::state::HostState;
+use crate::status::ONLY_JOIN_WAITS;
 
 pub(super) fn config(host: &HostState) -> Config {
     let takes_checkpoints = host.takes_checkpoints();
@@ -116,7 +117,7 @@ impl Driver<'_> {
 
     /// What a new backup waits for, and after a cut the outputs.
     pub(super) fn waits_for(&self) -> Option<String> {
-        Some(match self.role.coordinator.waits_for(boot_clock_ns(), self.observe())? {
+        let what = match self.role.coordinator.waits_for(boot_clock_ns(), self.observe())? {
             Wait::Snapshot => {
                 let problem = self.role.snapshots.as_ref().and_then(SnapshotThread::problem);
                 let why = problem.unwrap_or_else(|| "the log before it cannot be replayed".into());
@@ -130,6 +131,7 @@ impl Driver<'_> {
                 format!("the disk's last writes{}", lack.map(|lack| format!(", because {lack}")).unwrap_or_default())
             }
             Wait::BackOff { failures } => format!("a pause, because {failures} backups have failed"),
-        })
+        };
+        Some(if self.role.coordinator.is_cut() { what } else { what + ONLY_JOIN_WAITS })
     }
 }
