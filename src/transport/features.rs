@@ -40,6 +40,7 @@ declare! {
         COMPOSE = "compose-service", "Compose";
         PODS = "pod", "services that share a VM";
         ANY_CPU = "any-cpu", "pairs of different processors";
+        REBOOT_ALONE = "reboot-alone", "a reboot without a backup";
     }
     OF_REPLICAS {
         NEW_CHECKPOINTS = "new-checkpoints", "checkpoints on demand";

@@ -19,8 +19,6 @@ use crate::spec::{Card, Guest, Spec};
 use crate::state::View;
 
 const LABEL: &str = "lockstep-features";
-/// See [`all_reboot_alone`].
-const REBOOT_ALONE: &str = "reboot-alone";
 
 /// Whether it is newer than the label, so that an agent without it cannot even read a specification with it.
 pub(crate) fn is_announced(feature: Feature) -> bool {
@@ -36,7 +34,6 @@ fn setting_names() -> BTreeSet<&'static str> {
 pub(crate) fn label() -> (String, String) {
     let mut all = Vec::from_iter(setting_names().into_iter().map(Feature::of_setting));
     all.extend(Feature::OF_AGENTS);
-    all.push(Feature::of_setting(REBOOT_ALONE));
     (LABEL.into(), Features::from_iter(all.into_iter().filter(|feature| is_announced(*feature))).to_string())
 }
 
@@ -65,7 +62,7 @@ pub(crate) fn check_all(view: &View, needed: &[Feature]) -> Result<(), Lack> {
 
 /// Whether all agents that run boot a VM again although no host can be its backup. Those up to release 0.6 wait for one.
 pub(crate) fn all_reboot_alone(view: &View) -> bool {
-    check_all(view, &[Feature::of_setting(REBOOT_ALONE)]).is_ok()
+    check_all(view, &[Feature::REBOOT_ALONE]).is_ok()
 }
 
 #[cfg(test)]
