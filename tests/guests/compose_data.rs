@@ -92,6 +92,10 @@ fn a_directory_outside_of_the_project_gets_its_volume_or_nothing_changes() {
     user.gets(&renamed.command("down"));
     second.chooses(&second.choices()[0]);
     assert_eq!(second.appends("db", "second"), "first second");
+    // The same checkout, and its directory is still there.
+    user.gets(&second.command("up --no-start"));
+    second.define("db", "~/elsewhere/data:/data", "name: shop");
+    assert_eq!(second.choices().len(), 2);
 }
 
 #[test]

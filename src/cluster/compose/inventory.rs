@@ -177,7 +177,10 @@ impl<'a> Inventory<'a> {
                     format!("has kept a {} for `{vm}`", directory.shown)
                 }
                 _ if self.is_copy_of(volume, directory).await => "has begun as a copy of the same files".into(),
-                (Some(it), _) if it.is_in_place(&here) => continue,
+                // An unchanged `~/data` or `${DATA}` is another path for another user, such as under sudo.
+                (Some(it), _) if it.is_in_place(&here) && !self.is_mounted_namesake(volume, directory).await => {
+                    continue;
+                }
                 _ if let Some(service) = self.mounted_instead(volume, directory) => {
                     format!("is what `{service}` has there now")
                 }
@@ -208,6 +211,10 @@ impl<'a> Inventory<'a> {
             let mut mounts = service.volumes.iter().filter(|it| project.volumes[&it.volume].name == directory.volume);
             mounts.any(|mount| is_at(&mount.target)).then_some(&service.name)
         })
+    }
+
+    async fn is_mounted_namesake(&self, volume: &str, directory: &Directory<'_>) -> bool {
+        self.mounted_instead(volume, directory).is_some() && self.is_namesake(volume, directory).await
     }
 
     /// Whether a volume is the project's for a path with the same last part, and one of the two paths can change with the
