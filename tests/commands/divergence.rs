@@ -21,7 +21,12 @@ fn it_survives_a_power_failure_after_its_divergence_and_restarts_if_none_was_not
         let before = eventually("its output", || ask("logs noticed").map(|output| chain_length(&output)));
         eventually("more output", || (chain_length(&ask("logs noticed")?) > before + 10).then_some(()));
     };
-    let said = computers.run("you", &format!("lockstep protect at-once -m 272 --root {image} -- /program at-once 0"));
+    // The first command may end before the guest has started its program.
+    computers.run("you", &format!("lockstep protect at-once -m 272 --root {image} -- /program at-once 0"));
+    if support::linux::is_software() {
+        computers.prints("you", "lockstep vms", "at-once: it runs in safe mode");
+    }
+    let said = computers.run("you", "lockstep protect at-once");
     let warnings = said.matches("warning: `at-once` runs in safe mode, which is slower: program[1] ").count();
     assert_eq!(warnings, usize::from(support::linux::is_software()), "{said}");
     computers.run("you", "lockstep stop --grace 0 at-once");

@@ -229,7 +229,7 @@ impl Managed {
                         lockstep_hypervisor::output::print(&format!("{line}\n"))?;
                         reported = line;
                     }
-                    if boots && until == Until::AsSpecified {
+                    if until == Until::AsSpecified {
                         safe_mode::warn(name, vm).await;
                     }
                     if has_arrived && !is_young {
