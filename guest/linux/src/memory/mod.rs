@@ -122,6 +122,19 @@ pub fn enter(memory: &Rc<RefCell<Memory>>) {
     }
 }
 
+/// Drops the address space of a process that has ended. The current one lives until another process runs, which may be
+/// never, so its pages are freed now if they are worth a flush.
+pub fn release(memory: Rc<RefCell<Memory>>) {
+    const MIN_BYTES: u64 = 8 << 20;
+    let is_only_current = Rc::strong_count(&memory) == 2 && Rc::ptr_eq(&memory, &current());
+    if is_only_current && memory.borrow().resident().0 * PAGE >= MIN_BYTES {
+        let mut memory = memory.borrow_mut();
+        if memory.unmap(0, page_map::HIGHEST).is_err() {
+            memory.forget(&(0..page_map::HIGHEST));
+        }
+    }
+}
+
 /// Unmaps pages of files from all address spaces. `which` gets an area and its pages, and returns the range of pages to
 /// unmap. `copies`: also the private copies of these pages.
 fn unmap_everywhere(copies: bool, which: impl Fn(&Area, &Pages) -> Option<Range<u64>>) {

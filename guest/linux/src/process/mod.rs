@@ -374,7 +374,9 @@ impl Process {
         let top = self.context.borrow().root.borrow().ancestors().last().expect("it is its own first ancestor");
         self.context.replace(Rc::new(Context::at(&top)));
         self.note_memory();
-        self.memory.replace(None);
+        if let Some(memory) = self.memory.take() {
+            memory::release(memory);
+        }
         self.status.set(Some(status));
         // The queues hold threads whose wait has ended otherwise, and these hold the process.
         [&self.signalled, &self.child_changed, &self.continued].into_iter().for_each(WaitQueue::wake);
