@@ -1,0 +1,164 @@
+//! A file of a volume in memory: its attributes, and the source of its pages.
+
+use alloc::rc::{Rc, Weak};
+use alloc::vec;
+use core::cell::Cell;
+use core::ops::Range;
+
+use super::{System, Volume, errno};
+use crate::errno::{Answer, EINVAL, Errno};
+use crate::fs::{Attributes, New, Node, TYPE, disk, mode};
+use crate::memory::frames::PAGE;
+use crate::memory::pages::{Pages, Source, Store, Stored, Waiting};
+use crate::sched;
+
+/// Pages per read when a file is read sequentially.
+const READ_AHEAD: u64 = 64;
+/// Maximum number of pages in one read.
+const MOST_READ: u64 = 64;
+
+/// A file of a volume.
+pub(super) struct VolumeNode {
+    pub volume: Rc<Volume>,
+    pub number: u32,
+    /// For regular files, size and times may be newer than on the disk.
+    pub attributes: Cell<Attributes>,
+    pub times_changed: Cell<bool>,
+    /// Whether it has lost its contents by a truncation since it was last closed.
+    pub was_emptied: Cell<bool>,
+    /// The contents of a regular file.
+    pub pages: Option<Rc<Pages>>,
+    /// An error while data were written back, which no program has been told yet.
+    pub error: Cell<Option<Errno>>,
+}
+
+impl VolumeNode {
+    pub(super) fn new(volume: &Rc<Volume>, number: u32, attributes: Attributes) -> Rc<Self> {
+        Rc::new_cyclic(|this: &Weak<Self>| {
+            let stored = Stored::new(this.clone());
+            let regular = attributes.mode & TYPE == mode::REGULAR;
+            VolumeNode {
+                volume: volume.clone(),
+                number,
+                attributes: Cell::new(attributes),
+                times_changed: Cell::new(false),
+                was_emptied: Cell::new(false),
+                pages: regular.then(|| Rc::new(Pages::new(Source::Stored(stored, attributes.size)))),
+                error: Cell::new(None),
+            }
+        })
+    }
+
+    /// Whether the file is open or mapped.
+    pub(super) fn is_used(self: &Rc<Self>) -> bool {
+        Rc::strong_count(self) > 1 || self.pages.as_ref().is_some_and(|pages| Rc::strong_count(pages) > 1)
+    }
+
+    pub(super) fn must_be_written(&self) -> bool {
+        self.times_changed.get() || self.pages.as_ref().is_some_and(|pages| pages.dirty_runs() > 0)
+    }
+
+    /// Whether it has state that is not on the disk.
+    fn is_needed(&self) -> bool {
+        self.must_be_written()
+            || self.pages.as_ref().is_some_and(|pages| pages.may_have_mapped_writes())
+            || self.error.get().is_some()
+            || self.attributes.get().links == 0
+    }
+
+    /// Whether it must stay in the cache.
+    pub(super) fn is_pinned(self: &Rc<Self>) -> bool {
+        self.is_used() || self.is_needed()
+    }
+
+    /// Updates the attributes after an operation has changed them on the disk.
+    pub(super) fn refresh(&self, system: &mut System) {
+        let Ok(mut new) = self.volume.attributes(system, self.number) else { return };
+        let old = self.attributes.get();
+        if self.pages.is_some() {
+            new.size = old.size;
+            if self.times_changed.get() {
+                new.times_ns = old.times_ns;
+            }
+        }
+        self.attributes.set(new);
+    }
+}
+
+impl Store for VolumeNode {
+    fn load(&self, wanted: Range<u64>, waiting: Waiting) -> Answer<()> {
+        if waiting == Waiting::Alone {
+            return sched::alone(disk::poll, disk::sleep, || self.load(wanted, Waiting::WithOthers));
+        }
+        let Some(pages) = &self.pages else { return Ok(()) };
+        if pages.absent(wanted.start, wanted.end, 1).is_none() {
+            return Ok(());
+        }
+        let mut system = self.volume.lock();
+        while let Some(absent) = pages.absent(wanted.start, wanted.end, MOST_READ) {
+            let in_order = absent.start == 0 || pages.is_cached(absent.start - 1);
+            let ahead = if in_order { READ_AHEAD } else { 1 };
+            let end = absent.end.min(wanted.end.max(absent.start + ahead));
+            let mut bytes = vec![0; ((end - absent.start) * PAGE) as usize];
+            system.read(self.number, absent.start * PAGE, &mut bytes).map_err(errno)?;
+            pages.fill(absent.start, &bytes)?;
+        }
+        Ok(())
+    }
+
+    fn modified(&self) {
+        let _ = self.written(0);
+    }
+
+    fn reserve(&self, pages: Range<u64>) -> Answer<()> {
+        let mut system = self.volume.lock_to_change();
+        system.allocate(self.number, pages.start * PAGE, (pages.end - pages.start) * PAGE).map_err(errno)?;
+        self.refresh(&mut system);
+        Ok(())
+    }
+
+    fn sync(&self) -> Answer<()> {
+        self.make_durable(true)
+    }
+}
+
+impl Volume {
+    pub(super) fn attributes(&self, system: &mut System, inode: u32) -> Answer<Attributes> {
+        let a = system.attributes(inode).map_err(errno)?;
+        Ok(Attributes {
+            system: self.number,
+            number: inode.into(),
+            mode: u32::from(a.file_type.mode() | a.permissions),
+            links: a.links.into(),
+            user: a.uid,
+            group: a.gid,
+            device: device_number(a.device),
+            size: a.size,
+            blocks: a.sectors,
+            times_ns: [a.accessed, a.modified, a.changed].map(|time| time as u64),
+        })
+    }
+}
+
+/// Converts a device number to the encoding of `dev_t`.
+fn device_number((major, minor): (u32, u32)) -> u64 {
+    let (major, minor) = (u64::from(major), u64::from(minor));
+    minor & 0xff | (major & 0xfff) << 8 | (minor & !0xff) << 12
+}
+
+/// A new file in the terms of ext4.
+pub fn new_inode(new: &New) -> Answer<lockstep_ext4::New<'_>> {
+    use lockstep_ext4::Node as Kind;
+    let (major, minor) = ((new.device >> 8) as u32 & 0xfff, (new.device & 0xff | new.device >> 12 & 0xfff_ff00) as u32);
+    let node = match new.mode & TYPE {
+        mode::REGULAR => Kind::Regular,
+        mode::DIRECTORY => Kind::Directory,
+        mode::LINK => Kind::Symlink(&new.target),
+        mode::FIFO => Kind::Fifo,
+        mode::SOCKET => Kind::Socket,
+        mode::CHARACTER => Kind::CharacterDevice(major, minor),
+        mode::BLOCK => Kind::BlockDevice(major, minor),
+        _ => return Err(EINVAL),
+    };
+    Ok(lockstep_ext4::New { node, permissions: (new.mode & !TYPE) as u16, uid: new.user, gid: new.group })
+}
