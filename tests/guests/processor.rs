@@ -225,6 +225,34 @@ fn generated_code_sees_the_guests_processor() {
     assert_eq!(said, "0 0");
 }
 
+/// The kernel patches nothing in shared memory. This prints the APIC ID that such code sees, whenever that changes.
+const UNPATCHED_PROBE: &str = r#"
+#include <stdio.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <unistd.h>
+int main(void) {
+    /* push rbx; mov eax, 1; cpuid; mov eax, ebx; pop rbx; ret */
+    void *code = memcpy(mmap(0, 4096, 3, MAP_SHARED | MAP_ANONYMOUS, -1, 0), "\x53\xb8\1\0\0\0\x0f\xa2\x89\xd8\x5b\xc3", 12);
+    for (int round = 0, last = -1; round < 300; round++, usleep(500)) {
+        mprotect(code, 4096, PROT_READ | PROT_EXEC);
+        int id = ((unsigned (*)(void))code)() >> 24;
+        if (id != last) printf("%d\n", last = id);
+    }
+}"#;
+
+#[test]
+fn a_cpuid_that_is_not_patched_always_shows_the_first_processor() {
+    let directory = tempfile::tempdir().unwrap();
+    let (program, log) = (compiled(directory.path(), UNPATCHED_PROBE), directory.path().join("log"));
+    let said = recorded_and_replayed(&log, &program.each_ref().map(String::as_str));
+    let first = std::thread::spawn(|| {
+        lockstep_machine::machine::processors::stay_on_first(true);
+        std::arch::x86_64::__cpuid(1).ebx >> 24
+    });
+    assert_eq!(said, format!("{}\n", if is_software() { first.join().unwrap() } else { 0 }));
+}
+
 const SPINS: &str = r#"
 #include <signal.h>
 #include <unistd.h>

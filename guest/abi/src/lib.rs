@@ -114,7 +114,7 @@ pub mod pv {
     pub const HOST_NAME_WORDS: u64 = 8;
     /// write u64: 1 while programs may run new code that the guest's kernel has not rewritten, because they have just
     /// got memory for it; 0 otherwise. Such code may execute `cpuid`, which on some hosts returns the number of the
-    /// host's processor without an exit. So while this is 1, every host runs the guest on the first processor that it
+    /// host's processor without an exit. So while this is 1, every host shows the guest the first processor that it
     /// may use.
     pub const NEW_CODE: u64 = 0x080;
     /// write u64: the virtual address of a [thread](super::thread) of a Linux program, and what happens to the thread.

@@ -3,8 +3,9 @@
 //! The two kinds of cores of a hybrid processor differ in undefined flags, which guests store in memory. So a guest
 //! stays on one kind. Without hardware virtualisation, code that the guest's kernel has not rewritten can also read the
 //! number of its processor. While there may be such code ([`NEW_CODE`](lockstep_abi::pv::NEW_CODE)), the guest stays on
-//! one processor.
+//! one processor, unless the back end traps `cpuid` and [answers as that one](cpuid_of_first).
 
+use std::arch::x86_64::{__cpuid, __cpuid_count};
 use std::cell::Cell;
 use std::path::Path;
 use std::sync::LazyLock;
@@ -20,7 +21,6 @@ static PERFORMANCE_CORES: LazyLock<Vec<usize>> =
     LazyLock::new(|| parse_list(&std::fs::read_to_string("/sys/devices/cpu_core/cpus").unwrap_or_default()));
 
 static IS_SOFTWARE: LazyLock<bool> = LazyLock::new(|| {
-    use std::arch::x86_64::__cpuid;
     let has_extensions = __cpuid(1).ecx & 1 << 5 != 0 || __cpuid(0x8000_0001).ecx & 1 << 2 != 0;
     Backend::current() == Backend::Process || !has_extensions || Path::new("/sys/module/kvm_pvm").exists()
 });
@@ -83,6 +83,16 @@ pub fn stay_on_first(stays: bool) {
     if let Err(error) = sched_setaffinity(THIS, &wanted) {
         tracing::warn!(%error, "the guest may run on any processor, and its replay may diverge");
     }
+}
+
+/// What `cpuid` returns on the first processor for guests.
+pub(super) fn cpuid_of_first(leaf: u32, subleaf: u32) -> [u32; 4] {
+    let before = PINNED.get().map(|(processor, _)| processor);
+    stay_on_first(true);
+    let answer = __cpuid_count(leaf, subleaf);
+    stay_on_first(false);
+    pin(before);
+    [answer.eax, answer.ebx, answer.ecx, answer.edx]
 }
 
 /// Pins the calling thread to one of its processors, or gives it all of them back.

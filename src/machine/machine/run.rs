@@ -226,7 +226,7 @@ impl Machine {
 
     fn run_to_end<D: Inputs + Outputs>(&mut self, interface: &mut D) -> Result<EndReason, Halt> {
         if self.devices.pv.new_code || processors::is_hybrid() {
-            processors::stay_on_first(self.devices.pv.new_code);
+            self.vcpu.set_new_code(self.devices.pv.new_code);
         }
         let reason = loop {
             if !std::mem::take(&mut self.between_points)
@@ -526,7 +526,7 @@ impl Machine {
                                 _ => {}
                             }
                             if offset == pv::NEW_CODE {
-                                processors::stay_on_first(self.devices.pv.new_code);
+                                self.vcpu.set_new_code(self.devices.pv.new_code);
                             }
                         }
                     }

@@ -205,6 +205,12 @@ impl Vcpu {
         Ok(vcpu)
     }
 
+    /// Chooses the host's processors for the calling thread, which runs a guest with or without
+    /// [new code](lockstep_abi::pv::NEW_CODE).
+    pub(super) fn set_new_code(&mut self, has_new_code: bool) {
+        self.processor.set_new_code(has_new_code);
+    }
+
     /// What its CPUID says.
     pub fn description(&self) -> &Description {
         &self.description

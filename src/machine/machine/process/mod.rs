@@ -14,9 +14,11 @@
 //! | `storm` | stops logging single pages while the guest writes many |
 //! | `spaces` | the shadows of all stubs, for all threads |
 //! | `placement` | chooses the host's processors for the stubs |
+//! | `host_cpuid` | gives generated code the same `cpuid` on each of them |
 //! | `vcpu` | runs the guest from exit to exit |
 
 mod error;
+mod host_cpuid;
 mod interpreter;
 mod paging;
 mod physical;

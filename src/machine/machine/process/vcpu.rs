@@ -8,6 +8,7 @@ use lockstep_abi::port;
 use nix::errno::Errno;
 
 use super::error::{ProcessError, failed};
+use super::host_cpuid::HostCpuid;
 use super::interpreter::{
     Accesses, BREAKPOINT, Cause, DEBUG, Decoded, Exception, GENERAL_PROTECTION, Interpreter, PAGE_FAULT, Stop,
 };
@@ -69,6 +70,7 @@ pub struct ProcessVcpu {
     /// The numbers of the stubs. The one that has run last comes last.
     recent: Vec<usize>,
     placement: Placement,
+    host_cpuid: HostCpuid,
     wants_window: bool,
     end: End,
 }
@@ -93,6 +95,7 @@ impl ProcessVcpu {
             most_stubs: most_stubs()?,
             recent: Vec::new(),
             placement: Placement::default(),
+            host_cpuid: HostCpuid::default(),
             wants_window: false,
             end: End::Interrupted,
         })
@@ -160,7 +163,8 @@ impl ProcessVcpu {
         let count = self.recent.len();
         if own.is_none() && count < self.most_stubs {
             match self.stubs.add() {
-                Ok(()) => {
+                Ok(traps_cpuid) => {
+                    self.host_cpuid.add_stub(traps_cpuid);
                     state.shadows.push(Shadow::default());
                     self.recent.push(count);
                     return Ok(count);
@@ -214,10 +218,11 @@ impl ProcessVcpu {
         mut state: MutexGuard<'a, State>,
     ) -> Result<(MutexGuard<'a, State>, Next), ProcessError> {
         let stub = self.prepare(&mut state)?;
-        let (process, calls) = (self.stubs.process(stub), std::mem::take(&mut state.shadows[stub].calls));
+        let (process, mut calls) = (self.stubs.process(stub), std::mem::take(&mut state.shadows[stub].calls));
         self.registers.events.interrupt.shadow = 0;
         state.enter(stub, process);
         drop(state);
+        self.host_cpuid.before_turn(stub, &mut calls);
         self.placement.before_turn(stub, process);
         let outcome = self.stubs.run(stub, &calls, &mut self.registers);
         let mut state = spaces.leave();
@@ -267,6 +272,14 @@ impl ProcessVcpu {
                 Next::Interpret
             }
             Trap::Exception { vector: GENERAL_PROTECTION, error, .. } if error & OF_GATE != 0 => Next::Interpret,
+            Trap::Exception { vector: GENERAL_PROTECTION, error: 0, .. } => {
+                let (memory, accesses, decoded) = (&mut state.memory, &mut self.accesses, &mut self.decoded);
+                let mut interpreter = Interpreter { registers, memory, accesses, decoded };
+                match interpreter.answer_cpuid(|question| self.host_cpuid.answer(question)) {
+                    true => Next::Continue,
+                    false => Next::Deliver(Exception::fault(GENERAL_PROTECTION, 0)),
+                }
+            }
             Trap::Exception { vector, error, .. } => Next::Deliver(Exception::fault(vector, error)),
             Trap::Vsyscall(address) => {
                 (registers.rip, registers.general[RSP]) = (address, registers.general[RSP].wrapping_sub(8));
@@ -348,6 +361,10 @@ impl Processor for ProcessVcpu {
 
     fn is_memory_fault(&mut self, _: &KvmError) -> bool {
         matches!(self.end, End::Stop(Stop::Protected))
+    }
+
+    fn set_new_code(&mut self, has_new_code: bool) {
+        self.host_cpuid.set_new_code(has_new_code);
     }
 
     fn accepts_interrupt(&mut self) -> bool {

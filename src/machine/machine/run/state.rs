@@ -7,7 +7,7 @@ use crate::machine::interface::{Halt, Outputs};
 use crate::machine::revision::Revision;
 use crate::machine::snapshot::{MachineState, STATE_VERSION, SafepointState};
 use crate::machine::vcpu::KvmError;
-use crate::machine::{boot, processors, root_image};
+use crate::machine::{boot, root_image};
 
 impl Machine {
     /// Hands out the state, here or at the next execution point between two instructions.
@@ -65,7 +65,7 @@ impl Machine {
         }
         self.vcpu.enter_at(entry).map_err(failed("reset the processor"))?;
         if self.devices.pv.new_code {
-            processors::stay_on_first(false);
+            self.vcpu.set_new_code(false);
         }
         self.devices.reset(self.boot.net, self.boot.disk);
         (self.halted, self.waiting) = (false, false);

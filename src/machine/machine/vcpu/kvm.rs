@@ -199,6 +199,10 @@ impl Processor for KvmVcpu {
         }
     }
 
+    fn set_new_code(&mut self, has_new_code: bool) {
+        crate::machine::processors::stay_on_first(has_new_code);
+    }
+
     fn accepts_interrupt(&mut self) -> bool {
         self.fd.get_kvm_run().ready_for_interrupt_injection != 0
     }

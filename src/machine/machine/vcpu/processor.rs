@@ -25,6 +25,7 @@ pub(in crate::machine) trait Processor: Send + Sync {
     fn is_memory_fault(&mut self, error: &KvmError) -> bool;
     /// The last exit again, or the access that has kept [`complete_access`](Self::complete_access) from succeeding.
     fn last_exit(&mut self) -> Result<Exit<'_>, KvmError>;
+    fn set_new_code(&mut self, has_new_code: bool);
 
     fn accepts_interrupt(&mut self) -> bool;
     fn interrupts_on(&mut self) -> bool;

@@ -133,6 +133,22 @@ impl Interpreter<'_> {
         if leaf == 1 && self.registers.system.cr4 & CR4_OSXSAVE != 0 {
             values[2] |= OSXSAVE;
         }
+        self.set_cpuid_result(values);
+    }
+
+    /// If the next instruction is `cpuid`, executes it with this `answer` to its leaf and subleaf.
+    pub fn answer_cpuid(&mut self, answer: impl FnOnce([u32; 2]) -> [u32; 4]) -> bool {
+        let Some(instruction) = self.fetch().ok().filter(|it| it.code() == Code::Cpuid) else { return false };
+        let values = answer([RAX, RCX].map(|index| self.registers.general[index] as u32));
+        self.set_cpuid_result(values);
+        self.registers.rip = instruction.next_ip();
+        if self.registers.rflags & flags::TRAP != 0 {
+            self.registers.raise_single_step();
+        }
+        true
+    }
+
+    fn set_cpuid_result(&mut self, values: [u32; 4]) {
         for (index, value) in [RAX, RBX, RCX, RDX].into_iter().zip(values) {
             self.registers.general[index] = value.into();
         }

@@ -58,7 +58,8 @@ lockstep_stub_start:
     xor esi, esi
     lea rdx, [rip + lockstep_stub_start + {filter}]
     stub_call_or_exit {seccomp}
-    ud2                                 // makes the first signal frame
+    cpuid                               // one of these two makes the first signal frame
+    ud2
 
 .Lstub_exit:
     mov edi, eax

@@ -55,6 +55,8 @@ pub struct Mailbox {
 
 const _: () = assert!(size_of::<Mailbox>() as u64 <= STACK.start);
 
+/// For `arch_prctl`. With the argument 0, `cpuid` faults.
+pub const ARCH_SET_CPUID: u64 = 0x1012;
 const PR_SET_SYSCALL_USER_DISPATCH: u32 = 59;
 
 std::arch::global_asm!(

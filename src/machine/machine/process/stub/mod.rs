@@ -147,14 +147,16 @@ impl Stubs {
         self.processes[stub]
     }
 
-    /// Starts another stub, which has none of the guest's pages. Its number is that of those before it.
-    pub fn add(&mut self) -> Result<(), ProcessError> {
+    /// Starts another stub, which has none of the guest's pages. Its number is that of those before it. Returns whether
+    /// it traps `cpuid`.
+    pub fn add(&mut self) -> Result<bool, ProcessError> {
         let stub = self.processes.len();
         self.turn(stub).store(1, SeqCst);
         let process = self.parent.start_stub(stub).map_err(failed("starting a process for the guest"))?;
         self.processes.push(process);
         self.account.add(process);
-        self.wait(stub)
+        self.wait(stub)?;
+        Ok(self.get::<u64>(stub, offset_of!(Mailbox, signal)) == libc::SIGSEGV as u64)
     }
 
     fn slot(&self, stub: usize) -> VolatileSlice<'_> {

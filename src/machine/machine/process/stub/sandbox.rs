@@ -1,7 +1,7 @@
 //! Turns a new process into a stub.
 //!
 //! A guest can take control of its stubs, so these limits are the boundary. A stub has three open files, all with memory
-//! of its own guest, and can only map them, wait for the hypervisor, and return from a signal.
+//! of its own guest, and can only map them, trap `cpuid`, wait for the hypervisor, and return from a signal.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -16,7 +16,7 @@ use seccompiler::{
     TargetArch, sock_filter,
 };
 
-use super::layout::{self, FILTER, OWN, SLOT, STACK};
+use super::layout::{self, ARCH_SET_CPUID, FILTER, OWN, SLOT, STACK};
 use crate::machine::safepoint::PAGE;
 
 /// Interrupts the guest. Other processes ignore this signal, so it does no harm if a stub's number was used again.
@@ -46,6 +46,7 @@ fn filter() -> BpfProgram {
     // No anonymous or private memory, which would not count as the guest's.
     let shared = libc::MAP_SHARED | libc::MAP_FIXED;
     let rules = BTreeMap::from([
+        (libc::SYS_arch_prctl, vec![rule(0, ARCH_SET_CPUID as i32)]),
         (libc::SYS_futex, vec![rule(1, libc::FUTEX_WAIT), rule(1, libc::FUTEX_WAKE)]),
         (libc::SYS_mmap, vec![rule(3, shared), rule(3, shared | libc::MAP_POPULATE)]),
         (libc::SYS_mprotect, Vec::new()),
@@ -137,11 +138,13 @@ pub unsafe fn become_stub(page: &CodePage, slot: usize) -> nix::Result<Infallibl
     }
     // The handler makes the calls in its mailbox, which the guest's other stubs can write. So no kick may start it before
     // the filter is there. The hypervisor unblocks the other signals in the first frame.
-    SigSet::from(Signal::SIGILL).thread_unblock()?;
+    SigSet::from_iter([Signal::SIGILL, Signal::SIGSEGV]).thread_unblock()?;
     // The guest also runs without it, if its user may have no more timers.
     let _ = start_turn_timer();
     call(libc::SYS_prctl, [libc::PR_SET_NO_NEW_PRIVS as u64, 1, 0, 0])?;
     call(libc::SYS_prctl, [libc::PR_SET_TSC as u64, libc::PR_TSC_SIGSEGV as u64, 0, 0])?;
+    // Not every processor can do this. The first signal shows whether it works.
+    let _ = call(libc::SYS_arch_prctl, [ARCH_SET_CPUID, 0, 0, 0]);
     // SAFETY: `code.s` begins with a function of these arguments, which does not return.
     let start: extern "C" fn(u64, u64) -> ! = unsafe { std::mem::transmute(pages) };
     start(pages, layout::slot_offset(slot))
