@@ -22,3 +22,8 @@ fn stray_pointers_get_sigsegv() {
 fn constants_among_generated_code_keep_their_values() {
     passes_and_replays(include_str!("programs/accidents/constants.c"));
 }
+
+#[test]
+fn no_page_outlives_its_mapping() {
+    passes_and_replays(include_str!("programs/accidents/stale_pages.c"));
+}

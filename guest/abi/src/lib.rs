@@ -209,6 +209,9 @@ pub mod cpu {
     /// A hint in `rsi` at a load of CR3: no present entry of that address space has changed since its last load. A host
     /// may then keep its translations.
     pub const UNCHANGED_SPACE: u64 = u64::from_le_bytes(*b"SameCR3!");
+    /// The same, except for the addresses from `rcx` up to `r8`. Older hosts ignore it.
+    #[doc(hidden)]
+    pub const CHANGED_RANGE: u64 = u64::from_le_bytes(*b"PartCR3!");
 }
 
 /// The time record, in guest RAM, from which the guest can read the time without an exit. The machine fills it when the

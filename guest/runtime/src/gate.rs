@@ -125,6 +125,22 @@ pub unsafe fn load_unchanged_page_map(root: u64) {
     call(Function::Cr3, root, lockstep_abi::cpu::UNCHANGED_SPACE);
 }
 
+/// The same for one in which they have changed only for these addresses.
+///
+/// # Safety
+/// As for [`load_page_map`].
+#[doc(hidden)]
+pub unsafe fn load_changed_page_map(root: u64, changed: core::ops::Range<u64>) {
+    // SAFETY: this function of the gate changes no other register.
+    unsafe {
+        core::arch::asm!(
+            "call gate_call",
+            in("rdi") root, in("rsi") lockstep_abi::cpu::CHANGED_RANGE, in("rdx") Function::Cr3 as u64,
+            in("rcx") changed.start, in("r8") changed.end, out("rax") _,
+        );
+    }
+}
+
 /// Like [`load_page_map`], but only if the host [says](lockstep_abi::safepoint::HAS_TLB) that it has a real TLB. Both
 /// paths leave the same registers and memory.
 ///

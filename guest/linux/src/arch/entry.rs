@@ -249,10 +249,16 @@ pub fn enter_page_map(root: u64) {
     unsafe { gate::load_page_map(root) }
 }
 
-/// The same for one in which no present entry has changed since it was last loaded.
-pub fn enter_unchanged_page_map(root: u64) {
+/// The same for one whose present entries have `changed` only for these addresses since it was last loaded.
+pub fn reenter_page_map(root: u64, changed: Range<u64>) {
     // SAFETY: as above.
-    unsafe { gate::load_unchanged_page_map(root) }
+    unsafe {
+        if changed.is_empty() {
+            gate::load_unchanged_page_map(root)
+        } else {
+            gate::load_changed_page_map(root, changed)
+        }
+    }
 }
 
 /// Flushes the TLB of the current address space, which has this root, on a host with hardware virtualisation.

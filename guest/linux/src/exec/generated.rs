@@ -175,13 +175,14 @@ fn watch(pages: Range<u64>, rsp: u64, is_writable: bool) {
     let may_call = |(_, area): (u64, &Area)| area.protection.execute && area.code != Code::Stubs;
     let caller = caller.filter(|&caller| caller != page && memory.borrow().area_at(caller).is_some_and(may_call));
     if is_writable || caller.is_some() {
-        let memory = &mut *memory.borrow_mut();
+        let mut memory = memory.borrow_mut();
         memory.watches += 1;
         memory.watch_writes(page);
         if let Some(caller) = caller {
             memory.watched_call = Some((pages, caller));
             memory.allow_execution(caller, false);
         }
+        drop(memory);
         Stale::Neighbours.flush(true);
     }
 }

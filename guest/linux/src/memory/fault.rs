@@ -61,7 +61,7 @@ impl Stale {
             (false, true) => Stale::Neighbours,
         };
         if self >= least {
-            page_map::flush();
+            super::current().borrow().map.flush();
         } else {
             page_map::flush_real_tlb();
         }

@@ -119,8 +119,10 @@ pub struct PageMap {
     resident: Cell<u64>,
     peak: Cell<u64>,
     tables: Cell<u64>,
-    /// [`KERNEL_CHANGES`] at its last load. `None`: one of its own entries was replaced or removed since then.
+    /// [`KERNEL_CHANGES`] at its last load.
     loaded_at: Cell<Option<u64>>,
+    /// Covers those of its own entries that were replaced or removed since then.
+    changed: Cell<Option<(u64, u64)>>,
 }
 
 /// The top table of the current address space.
@@ -199,7 +201,14 @@ pub(super) fn share(pages: impl Iterator<Item = (u64, Mapping)>) {
 
 impl PageMap {
     fn at(root: Frame) -> Self {
-        PageMap { root, resident: Cell::new(0), peak: Cell::new(0), tables: Cell::new(0), loaded_at: Cell::new(None) }
+        PageMap {
+            root,
+            resident: Cell::new(0),
+            peak: Cell::new(0),
+            tables: Cell::new(0),
+            loaded_at: Cell::new(None),
+            changed: Cell::new(None),
+        }
     }
 
     /// The address space of the boot. What is mapped within its direct map appears in all address spaces.
@@ -241,9 +250,9 @@ impl PageMap {
     /// Makes it the current address space, and flushes the TLB.
     pub fn enter(&self) {
         CURRENT.store(self.root.0, Relaxed);
-        let now = Some(KERNEL_CHANGES.load(Relaxed));
+        let (now, (start, end)) = (Some(KERNEL_CHANGES.load(Relaxed)), self.changed.take().unwrap_or_default());
         // Without the hint, the back end `process` compares all its tables.
-        if self.loaded_at.replace(now) == now { entry::enter_unchanged_page_map(self.root.0) } else { flush() }
+        if self.loaded_at.replace(now) == now { entry::reenter_page_map(self.root.0, start..end) } else { flush() }
     }
 
     /// Flushes the TLB if this is the current address space. The TLB has nothing of the others.
@@ -253,10 +262,11 @@ impl PageMap {
         }
     }
 
-    /// The entry for `address`, or one above it, is replaced or removed.
-    fn note_change(&self, address: u64) {
+    /// The entry for so many `bytes` from `address` on is replaced or removed.
+    fn note_change(&self, address: u64, bytes: u64) {
         if is_program(address, 1) {
-            self.loaded_at.set(None);
+            let (start, end) = self.changed.get().unwrap_or((address, address));
+            self.changed.set(Some((start.min(address), end.max(address + bytes))));
         } else {
             KERNEL_CHANGES.fetch_add(1, Relaxed);
         }
@@ -304,7 +314,7 @@ impl PageMap {
         self.resident.set((self.resident.get() + count(new)).saturating_sub(count(old)));
         self.peak.set(self.peak.get().max(self.resident.get()));
         if old.is_some() {
-            self.note_change(address);
+            self.note_change(address, PAGE);
         }
         write(slot, new.map_or(0, Mapping::entry));
         super::shown::touches_page(address);
@@ -358,7 +368,7 @@ impl PageMap {
                 Some(Mapping { frame, .. }) => {
                     changed |= self.walk(frame.0, shift - 9, at..end, frees_tables, with);
                     if frees_tables && end - at == 1 << shift {
-                        self.note_change(at);
+                        self.note_change(at, end - at);
                         write(slot, 0);
                         frame.release_table();
                         self.tables.set(self.tables.get().saturating_sub(1));
@@ -405,7 +415,7 @@ pub(super) fn unmap_for_heap(address: u64, bytes: u64) -> Frame {
     let (map, above) = (PageMap::kernel(), [TOP_SHIFT, 30, 21].into_iter().filter(|&shift| shift > bytes.ilog2()));
     let slot = slot(above.fold(map.root(), |table, shift| read(slot(table, address >> shift))), address / bytes);
     let frame = Frame(read(slot) & ADDRESS);
-    map.note_change(address);
+    map.note_change(address, bytes);
     write(slot, 0);
     frame
 }

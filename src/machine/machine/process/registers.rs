@@ -59,6 +59,7 @@ pub const RBX: usize = 3;
 pub const RSP: usize = 4;
 pub const RSI: usize = 6;
 pub const RDI: usize = 7;
+pub const R8: usize = 8;
 pub const R11: usize = 11;
 
 /// Places in an XSAVE area.
@@ -101,8 +102,8 @@ pub struct Registers {
 /// Why the TLB is flushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flush {
-    /// One load of CR3, with or without the hint [`UNCHANGED_SPACE`](lockstep_abi::cpu::UNCHANGED_SPACE).
-    Load { is_unchanged: bool },
+    /// One load of CR3, whose entries have [changed](lockstep_abi::cpu::CHANGED_RANGE) only between these addresses.
+    Load { start: u64, end: u64 },
     /// Anything else. The shadows may have missed loads, so later hints say nothing about them.
     Other,
 }

@@ -265,18 +265,27 @@ impl Shadow {
             self.clear();
         }
         (self.space, self.has_seen_last_load) = (space, true);
-        let (mut level3, calls) = ((u64::MAX, None), &mut self.calls);
-        self.regions.retain(|&start, region| {
+        self.flush_range(memory, 0..u64::MAX);
+    }
+
+    /// The same for its present address space, in which only these addresses have `changed` since the last flush.
+    pub fn flush_range(&mut self, memory: &Physical, changed: Range<u64>) {
+        if changed.is_empty() {
+            return;
+        }
+        let (space, mut level3, calls) = (self.space, (u64::MAX, None), &mut self.calls);
+        let emptied = self.regions.extract_if(changed.start & !(LARGE_PAGE - 1)..changed.end, |&start, region| {
             if level3.0 != start >> 30 {
                 level3 = (start >> 30, space.level3(memory, start));
             }
             match level3.1.and_then(|level3| space.level2(memory, level3, start)) {
-                Some(level2) if region.is_current(memory, level2) => return true,
+                Some(level2) if region.is_current(memory, level2) => return false,
                 Some(level2) => region.update(memory, space, level2, calls),
                 None => region.change_all(&[0; PAGES], calls),
             }
-            region.rights.iter().any(|&rights| rights != 0)
+            region.rights.iter().all(|&rights| rights == 0)
         });
+        emptied.for_each(drop);
     }
 
     /// The guest gets a page fault for this address.

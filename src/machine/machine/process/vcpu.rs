@@ -190,9 +190,11 @@ impl ProcessVcpu {
             _ => {
                 let stub = self.choose_stub(state, space)?;
                 let shadow = &mut state.shadows[stub];
-                let is_hinted = flush == Some(Flush::Load { is_unchanged: true });
-                if !(is_hinted && shadow.space == space && shadow.has_seen_last_load) {
-                    shadow.flush(&state.memory, space);
+                match flush {
+                    Some(Flush::Load { start, end }) if shadow.space == space && shadow.has_seen_last_load => {
+                        shadow.flush_range(&state.memory, start..end)
+                    }
+                    _ => shadow.flush(&state.memory, space),
                 }
                 stub
             }

@@ -2,14 +2,14 @@
 
 use iced_x86::{Code, Instruction, Mnemonic, OpKind, Register};
 use kvm_bindings::{KVM_X86_SHADOW_INT_MOV_SS, KVM_X86_SHADOW_INT_STI, kvm_dtable, kvm_segment, kvm_sregs};
-use lockstep_abi::cpu::UNCHANGED_SPACE;
+use lockstep_abi::cpu::{CHANGED_RANGE, UNCHANGED_SPACE};
 
 use super::devices::Target;
 use super::instructions::stack_bytes;
 use super::operands::{size, truncated};
 use super::{Abort, Exception, Interpreter, Stop, UNKNOWN};
 use crate::machine::process::registers::{
-    CR0_PAGING, CR0_PROTECTION, CR4_OSXSAVE, EFER_LONG, EFER_LONG_ENABLED, Flush, RAX, RBX, RCX, RDX, RSI, flags,
+    CR0_PAGING, CR0_PROTECTION, CR4_OSXSAVE, EFER_LONG, EFER_LONG_ENABLED, Flush, R8, RAX, RBX, RCX, RDX, RSI, flags,
     is_canonical,
 };
 use crate::machine::vcpu_state;
@@ -188,7 +188,13 @@ impl Interpreter<'_> {
         let is_first = self.registers.flush.is_none();
         require(self.registers.set_sregs(&system))?;
         if register == Register::CR3 && is_first {
-            self.registers.flush = Some(Flush::Load { is_unchanged: self.registers.general[RSI] == UNCHANGED_SPACE });
+            let general = &self.registers.general;
+            let (start, end) = match general[RSI] {
+                UNCHANGED_SPACE => (0, 0),
+                CHANGED_RANGE => (general[RCX], general[R8]),
+                _ => (0, u64::MAX),
+            };
+            self.registers.flush = Some(Flush::Load { start, end });
         }
         Ok(())
     }

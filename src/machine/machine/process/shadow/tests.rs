@@ -86,6 +86,29 @@ fn a_storm_opens_a_region_and_its_unchanged_pages_are_known() {
     assert!(unchanged.len() == USED as usize - 2 && !unchanged.contains(&((frame(5) / PAGE) as usize)));
 }
 
+#[test]
+fn a_flush_of_a_range_compares_only_the_regions_that_it_touches() {
+    let second = WINDOW + LARGE_PAGE;
+    for (start, end, left) in [
+        (second - PAGE, second, &[second][..]),
+        (second, u64::MAX, &[WINDOW]),
+        (second - PAGE, second + PAGE, &[]),
+        (second, WINDOW, &[WINDOW, second]),
+    ] {
+        let ((registers, mut memory), mut shadow, mut stub) = (machine(0x33), Shadow::default(), Stub::default());
+        shadow.flush(&memory, AddressSpace::of(&registers));
+        for (address, table) in [WINDOW, second].into_iter().zip(LEAVES) {
+            put(&mut memory, TABLES[2] + 8 * (address / LARGE_PAGE), table | ALL_RIGHTS);
+            put(&mut memory, table, address | ALL_RIGHTS);
+            assert!(shadow.map(&mut memory, address, Intent::Read));
+            put(&mut memory, table, 0);
+        }
+        shadow.flush_range(&memory, start..end);
+        stub.make(&mut shadow.calls);
+        assert_eq!(Vec::from_iter(stub.0.into_keys()), left);
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(57), failure_persistence: None, ..Default::default() })]
 
