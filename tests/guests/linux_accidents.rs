@@ -27,3 +27,8 @@ fn constants_among_generated_code_keep_their_values() {
 fn no_page_outlives_its_mapping() {
     passes_and_replays(include_str!("programs/accidents/stale_pages.c"));
 }
+
+#[test]
+fn only_the_written_pages_of_a_code_buffer_are_checked_again() {
+    passes_and_replays(include_str!("programs/accidents/code_buffer.c"));
+}

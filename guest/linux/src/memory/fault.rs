@@ -19,6 +19,8 @@ const AROUND: u64 = 64;
 const SHARED_AROUND: u64 = 512;
 /// The most pages of a private, writable part of a file that are copied together: a program's or a library's data.
 pub(super) const SMALL_DATA: u64 = 16;
+/// A program that makes at most so many pages of code writable is expected to write them all.
+const SMALL_CODE: u64 = 2;
 /// Pages of a file that are read from the disk together.
 const READ_AROUND: u64 = 16;
 /// The fewest and the most anonymous pages that are mapped together.
@@ -93,7 +95,19 @@ impl Area {
             (false, true) => Access::Read,
             (false, false) => Access::None,
         };
-        Mapping { frame, access, execute: execute && !self.is_checked_at_fetch() }
+        Mapping::new(frame, access, execute && !self.is_checked_at_fetch())
+    }
+
+    /// How the page at `address` is mapped after the area, which begins at `start`, has got another protection. JIT
+    /// compilers make a whole buffer writable to add one function. So checked code stays write-protected, and needs no
+    /// new check unless it is written. A file's pages can change without a fault.
+    pub(super) fn reprotected(&self, start: u64, address: u64, old: Mapping) -> Mapping {
+        let new = self.mapping(address - start, old.frame);
+        let is_written_soon = self.protection.write && self.end - start <= SMALL_CODE * PAGE;
+        match old.is_checked && self.file.is_none() && !is_written_soon {
+            true => Mapping { access: new.access.min(Access::Read), execute: self.protection.execute, ..old },
+            false => new,
+        }
     }
 
     /// Whether no file and no other mapping has its bytes.
@@ -141,7 +155,9 @@ impl Memory {
     /// Sets whether the program can execute the page at `address` without a fault. After `false`, flush the TLB.
     pub fn allow_execution(&self, address: u64, execute: bool) {
         let page = address & !(PAGE - 1);
-        self.map.change(page..page + PAGE, |_, old| Some(Mapping { execute, ..old }));
+        self.map.change(page..page + PAGE, |_, old| {
+            Some(Mapping { execute, is_checked: execute && old.access != Access::Write, ..old })
+        });
     }
 
     /// Has a page of generated code checked again after its next change. The caller flushes the TLB.
@@ -207,7 +223,8 @@ impl Memory {
         self.map.change(around(page, AROUND, &(start..area.end)), |at, old| {
             let new = area.mapping(at - start, old.frame);
             // Code that was checked keeps its rights until it is written.
-            Some(if old.execute && !new.execute && !(write && at == page) { old } else { new })
+            let is_checked = old.is_checked || old.execute && !new.execute;
+            Some(if is_checked && !(write && at == page) { old } else { new })
         });
         Ok(if was_checked && write { Stale::Neighbours } else { Stale::Rights })
     }

@@ -28,7 +28,7 @@ pub fn init(command_line: &'static str) {
     ];
     let image = parts.into_iter().filter(|(range, _)| !range.is_empty()).flat_map(|(range, access)| {
         let pages = (range.start & !(PAGE - 1)..range.end).step_by(PAGE as usize);
-        pages.map(move |at| (at, Mapping { frame: Frame(memory::physical(at)), access, execute: entry::is_kernel(at) }))
+        pages.map(move |at| (at, Mapping::new(Frame(memory::physical(at)), access, entry::is_kernel(at))))
     });
     page_map::share(image.chain(devices()));
 }
@@ -37,6 +37,6 @@ fn devices() -> impl Iterator<Item = (u64, Mapping)> {
     const { assert!(pv::SIZE == PAGE && virtio::SLOTS * virtio::MMIO_STRIDE == PAGE) };
     DEBUGGER_MEMORY.step_by(PAGE as usize).chain([pv::BASE, virtio::MMIO_BASE]).map(|at| {
         let execute = at == DEBUGGER_CODE;
-        (at, Mapping { frame: Frame(at), access: if execute { Access::Read } else { Access::Write }, execute })
+        (at, Mapping::new(Frame(at), if execute { Access::Read } else { Access::Write }, execute))
     })
 }

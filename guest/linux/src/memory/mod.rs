@@ -405,7 +405,7 @@ impl Memory {
             let before = area.protection;
             change(area);
             if area.protection != before {
-                changed |= self.map.change(start..area.end, |at, old| Some(area.mapping(at - start, old.frame)));
+                changed |= self.map.change(start..area.end, |at, old| Some(area.reprotected(start, at, old)));
             }
             self.merge(start);
         }

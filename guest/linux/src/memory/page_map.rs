@@ -19,6 +19,8 @@ const WRITABLE: u64 = 2;
 /// equal page tables.
 const USER: u64 = 0x64;
 const LARGE: u64 = 0x80;
+/// A bit that the processor ignores.
+const CHECKED: u64 = 0x200;
 const NO_EXECUTE: u64 = 1 << 63;
 const ADDRESS: u64 = 0x000f_ffff_ffff_f000;
 /// The bits of an entry that points to a table.
@@ -83,9 +85,16 @@ pub struct Mapping {
     pub access: Access,
     /// Whether it may also execute the page.
     pub execute: bool,
+    /// It has generated code that was checked, and has been write-protected ever since.
+    pub is_checked: bool,
 }
 
 impl Mapping {
+    /// A page without checked code.
+    pub fn new(frame: Frame, access: Access, execute: bool) -> Self {
+        Mapping { frame, access, execute, is_checked: false }
+    }
+
     /// The page table entry. If it is not present, the processor ignores its other bits, and they keep the frame.
     fn entry(self) -> u64 {
         let rights = match self.access {
@@ -93,7 +102,8 @@ impl Mapping {
             Access::Read => PRESENT,
             Access::Write => PRESENT | WRITABLE,
         };
-        self.frame.0 | USER | rights | if self.execute { 0 } else { NO_EXECUTE }
+        let checked = if self.is_checked { CHECKED } else { 0 };
+        self.frame.0 | USER | rights | checked | if self.execute { 0 } else { NO_EXECUTE }
     }
 
     fn of(entry: u64) -> Option<Self> {
@@ -102,7 +112,8 @@ impl Mapping {
             PRESENT => Access::Read,
             _ => Access::Write,
         };
-        (entry != 0).then_some(Mapping { frame: Frame(entry & ADDRESS), access, execute: entry & NO_EXECUTE == 0 })
+        let (execute, is_checked) = (entry & NO_EXECUTE == 0, entry & CHECKED != 0);
+        (entry != 0).then_some(Mapping { frame: Frame(entry & ADDRESS), access, execute, is_checked })
     }
 
     /// Whether it has a frame for its own contents, and not the one of zeros.
@@ -406,7 +417,7 @@ pub(super) fn map_for_heap(address: u64, take: &mut dyn FnMut() -> Frame) {
         }
         read(slot)
     });
-    write(slot(table, address >> PAGE_SHIFT), Mapping { frame: take(), access: Access::Write, execute: false }.entry());
+    write(slot(table, address >> PAGE_SHIFT), Mapping::new(take(), Access::Write, false).entry());
 }
 
 /// Removes the entry of that window which covers `bytes` from `address` on, and returns its page or table. The TLB must
