@@ -1,6 +1,7 @@
 //! Searches code that runs as it is for instructions whose results differ in a replay.
 //!
-//! JIT compilers put constants among their code, so no pattern of bytes is patched without evidence that it is executed.
+//! JIT compilers put constants among their code, so only what the running instruction reaches is patched, and the stubs
+//! of Java's virtual machine.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -67,15 +68,15 @@ fn looks_like_code(code: &[u8], at: usize) -> bool {
     trace(code, at).all(|one| is_usual(&one, &code[one.ip() as usize..]))
 }
 
-/// Whether code follows a call. Data may follow one that never returns, or whose target pops their address.
-fn is_followed_by_code(code: &[u8], call: &Instruction) -> bool {
-    let target = call.is_call_near().then(|| decode(code, call.near_branch_target() as usize)).flatten();
-    target.is_none_or(|first| first.code() != Code::Pop_r64) && looks_like_code(code, call.next_ip() as usize)
+/// What a search assumes. Data may follow a call that never returns, or whose target pops their address.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Calls {
+    Return,
+    MayNotReturn,
 }
 
-/// The instructions that direct jumps and calls within `code` reach from the one at offset `entry`. `returns` says
-/// whether to go on after a call.
-fn reached(code: &[u8], entry: usize, returns: fn(&[u8], &Instruction) -> bool) -> impl Iterator<Item = Instruction> {
+/// The instructions that direct jumps and calls within `code` reach from the one at offset `entry`.
+fn reached(code: &[u8], entry: usize, calls: Calls) -> impl Iterator<Item = Instruction> {
     let (mut is_seen, mut starts) = (vec![false; code.len()], vec![entry]);
     core::iter::from_fn(move || {
         let is_new = |at: &usize| is_seen.get_mut(*at).is_some_and(|is_seen| !core::mem::replace(is_seen, true));
@@ -84,7 +85,7 @@ fn reached(code: &[u8], entry: usize, returns: fn(&[u8], &Instruction) -> bool) 
         match instruction.flow_control() {
             FlowControl::Next if instruction.code() != Code::Hlt => starts.push(next),
             FlowControl::Call | FlowControl::IndirectCall => {
-                starts.extend(returns(code, &instruction).then_some(next));
+                starts.extend((calls == Calls::Return).then_some(next));
                 starts.extend(instruction.is_call_near().then_some(target));
             }
             FlowControl::ConditionalBranch => starts.extend([next, target]),
@@ -99,7 +100,7 @@ fn reached(code: &[u8], entry: usize, returns: fn(&[u8], &Instruction) -> bool) 
 /// `entry`.
 pub fn reaches(code: &[u8], entry: usize) -> Option<&'static str> {
     may_have(code)?;
-    reached(code, entry, |_, _| true).find_map(|instruction| match Trapped::of(&instruction)? {
+    reached(code, entry, Calls::Return).find_map(|instruction| match Trapped::of(&instruction)? {
         Trapped::Rdtsc => Some("rdtsc"),
         Trapped::Rdtscp => Some("rdtscp"),
         Trapped::Random { .. } => Some("rdrand"),
@@ -111,7 +112,7 @@ pub fn reaches(code: &[u8], entry: usize) -> Option<&'static str> {
 /// The same for `cpuid`.
 #[doc(hidden)]
 pub fn reaches_cpuid(code: &[u8], entry: usize) -> bool {
-    may_have_cpuid(code) && reached(code, entry, |_, _| true).any(|one| one.code() == Code::Cpuid)
+    may_have_cpuid(code) && reached(code, entry, Calls::Return).any(|one| one.code() == Code::Cpuid)
 }
 
 /// The bytes, with their offsets, that make `cpuid` and `xgetbv` trap in such code.
@@ -122,7 +123,7 @@ pub fn cpuid_patches(code: &[u8], entry: usize) -> Vec<(usize, u8)> {
         let (bytes, length) = trapped.encode(instruction.len());
         Some((instruction.ip() as usize..).zip(bytes).take(length))
     };
-    reached(code, entry, is_followed_by_code).filter_map(patch).flatten().collect()
+    reached(code, entry, Calls::MayNotReturn).filter_map(patch).flatten().collect()
 }
 
 /// The address that the bytes at an offset call before they push anything, as a following function would. `code` lies
@@ -138,13 +139,13 @@ fn callee(code: &[u8], base: u64, at: usize) -> Option<u64> {
     }
 }
 
-/// The same for Java's `fxsave`, in code at the address `base`. Its stubs share pages, and some first run after days. So,
-/// as in a file, one that `entry` does not reach counts with evidence: it goes on to call an address that
-/// `is_loaded_code`, which is only known at run time.
+/// The same for Java's `fxsave`, in code at the address `base`. Its stubs share pages, and some first run after days. So
+/// one that `entry` does not reach also counts if it goes on to call an address that `is_in_jvm`. That address is only
+/// known at run time, and other programs have none.
 #[doc(hidden)]
-pub fn fxsave_patches(code: &[u8], base: u64, entry: usize, is_loaded_code: impl Fn(u64) -> bool) -> Vec<(usize, u8)> {
-    let saves = reached(code, entry, is_followed_by_code).filter(|one| one.code() == Code::Fxsave64_m512byte);
+pub fn fxsave_patches(code: &[u8], base: u64, entry: usize, is_in_jvm: impl Fn(u64) -> bool) -> Vec<(usize, u8)> {
+    let saves = reached(code, entry, Calls::MayNotReturn).filter(|one| one.code() == Code::Fxsave64_m512byte);
     let saves = Vec::from_iter(saves.map(|one| one.ip() as usize));
-    let has_evidence = |at| looks_like_code(code, at) && callee(code, base, at).is_some_and(&is_loaded_code);
+    let has_evidence = |at| looks_like_code(code, at) && callee(code, base, at).is_some_and(&is_in_jvm);
     fxsave_candidates(code).filter(|&at| saves.contains(&at) || has_evidence(at)).map(|at| (at, INVALID)).collect()
 }

@@ -198,9 +198,9 @@ fn patch(rip: u64, Range { start, end }: Range<u64>) {
         patches = unrewritten::cpuid_patches(code, entry);
     }
     if may_have_fxsave(code) {
-        let is_loaded_code =
-            |at| memory.borrow().area_at(at).is_some_and(|(_, area)| area.protection.execute && area.file.is_some());
-        patches.extend(unrewritten::fxsave_patches(code, start, entry, is_loaded_code));
+        let is_jvm = |(_, area): (u64, &Area)| area.protection.execute && area.name.ends_with(b"/libjvm.so");
+        let is_in_jvm = |at| memory.borrow().area_at(at).is_some_and(is_jvm);
+        patches.extend(unrewritten::fxsave_patches(code, start, entry, is_in_jvm));
     }
     if patches.is_empty() {
         return;

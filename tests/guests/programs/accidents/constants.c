@@ -9,7 +9,8 @@
 // mov r10, callee; call r10
 #define CALL "\x49\xba" "_callee_" "\x41\xff\xd2"
 
-static void callee(void) {}
+static void returns(void) {}
+static void *callee = returns;
 static char *last_rest;
 
 // Runs the code, and returns whether that has changed the rest, which follows it directly.
@@ -17,7 +18,7 @@ static char *last_rest;
 static int changes(const char *bytes, int code, int rest) {
     char *page = memcpy(map(0, PAGE, MAP_PRIVATE, -1), bytes, code + rest), before[rest];
     char *operand = memmem(page, PAGE, "_callee_", 8);
-    if (operand) memcpy(operand, &(void *){callee}, 8);
+    if (operand) memcpy(operand, &callee, 8);
     memcpy(before, last_rest = page + code, rest);
     assert(!mprotect(page, PAGE, PROT_READ | PROT_EXEC));
     ((void (*)(void))page)();
@@ -27,7 +28,14 @@ static int changes(const char *bytes, int code, int rest) {
 int main(void) {
     assert(!CHANGES("\xc3", SAVE));
     assert(!CHANGES(PROBE, PROBE));
-    // The next function calls a library. The constant calls some other address.
+    // Nothing proves that a call returns, or that what would call a program is code.
+    assert(!CHANGES("\x48\x85\xe4\x74\1\xc3" CALL, PROBE));
+    assert(!CHANGES("\xc3", SAVE CALL RESTORE));
+
+    int jvm = OK(open("/libjvm.so", O_RDWR | O_CREAT, 0700));
+    OK(write(jvm, "\xc3", 1));
+    callee = (void *)OK((long)mmap(0, PAGE, PROT_READ | PROT_EXEC, MAP_PRIVATE, jvm, 0));
+    // The next function calls the JVM. The constant calls some other address.
     assert(!CHANGES("\xc3", SAVE "\x55" CALL "\x5d\xc3"));
     assert(!CHANGES("\xc3", SAVE "\xe8\0\0\0\0" RESTORE));
     // After a call that would not return: test rsp, rsp; jz 1f; ret; 1: call rax
@@ -35,9 +43,9 @@ int main(void) {
     // A call that only pushes their address: pop rax; ret
     assert(!CHANGES("\xe8\2\0\0\0", "\x0f\xa2\x58\xc3"));
 
-    // Code is patched: if it is reached, if it calls a library as Java's stubs do, or else when it is called.
+    // Code is patched: if it is reached, if it calls the JVM as Java's stubs do, or else when it is called.
     assert(CHANGES("", SAVE RESTORE));
-    assert(CHANGES(CALL, PROBE));
+    assert(CHANGES("\xe8\1\0\0\0\xc3", PROBE));
     assert(CHANGES("\xc3", SAVE CALL RESTORE));
     assert(!CHANGES("\xc3", SAVE RESTORE));
     ((void (*)(void))last_rest)();
