@@ -114,6 +114,8 @@ fn tick(registers: &mut Registers) {
         // All threads share the words that stubs use. Either this is the slow path of a safepoint, which looks for
         // ticks next, or the guest was preempted, and then its next safepoint takes the slow path.
         Code::Stubs => return,
+        // A signal handler could not unwind the stack from there.
+        Code::Rewritten(_) if stubs::is_on_bridge(registers.rip) => return,
         Code::Vdso => registers.rip = vdso::restart_address(registers.rip),
         Code::Program | Code::Rewritten(_) => {}
     }

@@ -10,6 +10,9 @@
 //! ```
 //!
 //! The place of a stub can choose only the two low bytes of the distance. Prefixes move one of them into position.
+//!
+//! The x87's instructions are too short even for that. There, a jump of two bytes leads to a *bridge* in the padding after
+//! the function. The padding still does nothing, because it begins with a jump over the bridge.
 
 use crate::Patch;
 use crate::original::Original;
@@ -17,6 +20,10 @@ use core::ops::Range;
 
 /// Size of a jump with a 32-bit distance.
 const JUMP: usize = 5;
+/// Size of a jump with an 8-bit distance.
+const SHORT_JUMP: usize = 2;
+/// The padding that a bridge needs.
+const BRIDGE: usize = SHORT_JUMP + JUMP;
 /// The segment override `cs`, which does nothing.
 const PREFIX: u8 = 0x2e;
 /// Opcodes that are invalid in 64-bit code. `06` belongs to [`Trapped`](crate::Trapped).
@@ -37,17 +44,33 @@ pub struct Detour {
     /// The address of the second instruction that it overwrites.
     pub covered: Option<u64>,
     length: usize,
+    /// The address and the length of the `nop` that has its bridge.
+    padding: Option<(u64, u8)>,
 }
 
 impl Detour {
     /// The detour that begins at `first`, if it fits there. It may cover `second`, which is the next instruction.
     pub fn over(first: &Original, second: Option<&Original>) -> Option<Detour> {
         if first.len() >= JUMP {
-            return Some(Detour { start: first.ip(), covered: None, length: JUMP });
+            return Some(Detour { start: first.ip(), covered: None, length: JUMP, padding: None });
         }
         let second = second.filter(|second| second.len() >= 3)?;
         let length = first.len() + second.len().min(4);
-        (length >= JUMP).then_some(Detour { start: first.ip(), covered: Some(second.ip()), length })
+        (length >= JUMP).then_some(Detour { start: first.ip(), covered: Some(second.ip()), length, padding: None })
+    }
+
+    /// The detour from `first` through a bridge in a later `nop`, if both have room and are close enough.
+    pub fn through(first: &Original, nop: &Original) -> Option<Detour> {
+        let fits = first.len() >= SHORT_JUMP && nop.len() >= BRIDGE && i8::try_from(nop.ip() - first.ip()).is_ok();
+        let padding = Some((nop.ip(), nop.len() as u8));
+        fits.then_some(Detour { start: first.ip(), covered: None, length: SHORT_JUMP, padding })
+    }
+
+    /// The patch for its bridge, if it has one.
+    pub fn bridge_to(&self, stub: u64) -> Option<Patch> {
+        let (nop, length) = self.padding?;
+        let [a, b, c, d] = (stub.wrapping_sub(nop + BRIDGE as u64) as u32).to_le_bytes();
+        Some(Patch::new(nop, &[0xeb, length - SHORT_JUMP as u8, 0xe9, a, b, c, d]))
     }
 
     /// The bytes that it overwrites.
@@ -62,6 +85,9 @@ impl Detour {
 
     /// Its bytes, if its stub can be at this address.
     pub fn to(&self, stub: u64) -> Option<Patch> {
+        if let Some((nop, _)) = self.padding {
+            return Some(Patch::new(self.start, &[0xeb, (nop - self.start) as u8]));
+        }
         let bytes = &mut [PREFIX; Patch::MAX_BYTES][..self.length];
         let [a, b, c, d] = (stub.wrapping_sub(self.range().end) as u32).to_le_bytes();
         bytes[self.length - JUMP..].copy_from_slice(&[0xe9, a, b, c, d]);

@@ -16,6 +16,8 @@ use iced_x86::{FlowControl, Mnemonic};
 pub const PAGE: u64 = 4096;
 /// The maximum number of instructions between a detour and its site.
 const MAX_DISTANCE: usize = 12;
+/// The same for a site that would otherwise cost an exception each time.
+const MAX_EMULATION_DISTANCE: usize = 32;
 
 pub struct Window {
     pub detour: Detour,
@@ -88,9 +90,14 @@ impl<'a> Room<'a> {
 
     /// The shortest window through which all known paths to `site` lead. It ends at `end`, before or after the site.
     fn leading_to(&self, site: &Original<'a>, end: u64) -> Option<Window> {
+        if self.targets.contains(site.ip()) { None } else { self.search_back(site, end, MAX_DISTANCE) }
+    }
+
+    /// The same, except for jumps to the site itself, with at most `distance` instructions before it.
+    fn search_back(&self, site: &Original<'a>, end: u64, distance: usize) -> Option<Window> {
         let mut second = *site;
-        for _ in 0..MAX_DISTANCE {
-            let first = self.reach.before(self.image, second.ip()).filter(|_| !self.targets.contains(second.ip()))?;
+        for _ in 0..distance {
+            let first = self.reach.before(self.image, second.ip())?;
             let range = first.ip()..end;
             if !(first.falls_through() && self.may_move(&first) && is_in_one_page(&(first.ip()..site.next_ip()))) {
                 break;
@@ -98,7 +105,7 @@ impl<'a> Room<'a> {
             if let Some(detour) = Detour::over(&first, (second.ip() < end).then_some(&second)) {
                 return Some(Window { detour, range });
             }
-            second = first;
+            second = Some(first).filter(|first| !self.targets.contains(first.ip()))?;
         }
         None
     }
@@ -106,6 +113,34 @@ impl<'a> Room<'a> {
     /// A window that ends directly before a site.
     pub fn before(&self, site: &Original<'a>) -> Option<Window> {
         self.leading_to(site, site.ip())
+    }
+
+    /// A window for the path that falls through into an emulated instruction.
+    pub fn falling_into(&self, site: &Original<'a>) -> Option<Window> {
+        self.search_back(site, site.ip(), MAX_EMULATION_DISTANCE)
+    }
+
+    /// The same with a bridge, whose padding this reserves.
+    pub fn bridge_into(&mut self, site: &Original<'a>) -> Option<Window> {
+        let first = self.preceding(site).next().filter(|one| one.falls_through() && self.may_move(one))?;
+        let after = || Original::all_from(self.image, site.ip()).take(MAX_EMULATION_DISTANCE);
+        let (nop, detour) = after().zip(after().skip(1)).find_map(|(last, nop)| {
+            let is_usable = is_in_one_page(&(first.ip()..nop.next_ip())) && self.is_free_padding(&last, &nop);
+            Some((nop, Detour::through(&first, &nop).filter(|_| is_usable)?))
+        })?;
+        self.taken.set(nop.range(), true);
+        Some(Window { detour, range: first.range() })
+    }
+
+    /// Whether this is a `nop` that only aligns the code after a return, and to which nothing refers.
+    fn is_free_padding(&self, last: &Original, nop: &Original) -> bool {
+        const ALIGNMENT: u64 = 16;
+        let mut rest = Original::all_in(self.image, nop.ip()..nop.ip().next_multiple_of(ALIGNMENT));
+        last.flow_control() == FlowControl::Return
+            && self.reach.is_code(last)
+            && !nop.ip().is_multiple_of(ALIGNMENT)
+            && rest.all(|one| one.mnemonic() == Mnemonic::Nop && one.memory_displacement64() == 0)
+            && !nop.range().any(|at| self.taken.contains(at) || self.targets.contains(at))
     }
 
     /// A window that contains a site.

@@ -165,6 +165,8 @@ impl<'a> Rewriter<'a> {
             self.patches.push(Patch::new(one.ip(), &instruction.encode()));
             if may_move && !self.add(self.room.before(one), Work::Emulation(extensions.emulation)) {
                 self.shortcut(one, extensions.emulation);
+                let window = self.room.falling_into(one).or_else(|| self.room.bridge_into(one));
+                self.add(window, Work::Emulation(extensions.emulation));
             }
         }
     }
@@ -310,6 +312,10 @@ impl<'a> Rewriter<'a> {
     fn place(&mut self, window: &Window, work: Work) -> bool {
         let Some(patch) = window.detour.to(self.stubs.next()) else { return false };
         self.patch(patch, Some(work));
+        if let Some(bridge) = window.detour.bridge_to(self.stubs.next()) {
+            // It need not be taken back: nothing leads there without the detour.
+            self.patch(bridge, Some(Work::Replacement));
+        }
         let Window { detour, range: Range { start, end } } = *window;
         let mut code = Vec::with_capacity(16);
         code.extend(Original::all_in(self.image, start..end));

@@ -229,6 +229,26 @@ fn a_jump_to_a_transcendental_instruction_without_room_leads_to_a_stub() {
     check("/lib/x86_64-linux-gnu/libm.so.6");
 }
 
+/// As in glibc's `atanl`, `powl` and `log1pl`. What is not plainly padding gets no bridge.
+#[test]
+fn transcendental_instructions_among_short_ones_get_stubs() {
+    for (code, expected) in [
+        ("fldt 8(%rsp); fld1; fpatan; ret", 1),
+        ("fldt 999(%rsp); .rept 20; fabs; .endr; fpatan; jmp *%rax", 1),
+        ("cmp $999, %eax; jae 1f; faddl 999(%rsp); 1: fpatan; jmp *%rax", 2),
+        ("fldt 8(%rsp); fld1; fpatan; ret; nopl 999(%rax)", 0),
+        ("lea 1f(%rip), %rax; call *%rdi; fld1; fpatan; .fill 8, 1, 0x90; ret; 1:", 0),
+    ] {
+        let function = format!(".p2align 8; .globl main; main: .cfi_startproc; {code}; .cfi_endproc; .p2align 4");
+        let file = compiled(&format!("__asm__(\"{function}\");"));
+        let rewritten = check_file(code, &file);
+        let site =
+            rewritten.patches.iter().find(|it| it.bytes() == crate::Transcendental::Fpatan.encode()).expect(code);
+        let stubs = rewritten.origins.stand_ins(site.address.wrapping_sub(rewritten.stubs_at) as i32);
+        assert_eq!(stubs.count(), expected, "{code}");
+    }
+}
+
 #[test]
 fn real_files() {
     let libc = check("/lib/x86_64-linux-gnu/libc.so.6").statistics;

@@ -1,4 +1,4 @@
-// Prints the ns of a signal, of `rsqrtps`, of `expl` and of `logl`.
+// Prints the ns of a signal, of `rsqrtps`, and of the x87's functions.
 #include <math.h>
 #include <signal.h>
 #include <stdio.h>
@@ -29,4 +29,6 @@ int main(void) {
     MEASURE(10000000, root = _mm_rsqrt_ps(vector));
     MEASURE(500000, result = expl(operand));
     MEASURE(50000, result = logl(operand));
+    MEASURE(50000, result = powl(7.3, operand));
+    MEASURE(50000, result = atanl(operand));
 }

@@ -12,7 +12,7 @@ use crate::testbed::process::program;
 pub const NAME: &str = "portable";
 
 /// In the order in which the program prints them.
-const OPERATIONS: [&str; 4] = ["a signal", "`rsqrtps`", "`expl`", "`logl`"];
+const OPERATIONS: [&str; 6] = ["a signal", "`rsqrtps`", "`expl`", "`logl`", "`powl`", "`atanl`"];
 
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let scratch = tempfile::tempdir()?;

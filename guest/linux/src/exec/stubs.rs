@@ -9,6 +9,7 @@ use lockstep_runtime::single::Single;
 
 use crate::arch::entry::{self, Registers};
 use crate::errno::{Answer, ENOEXEC};
+use crate::memory::frames::PAGE;
 use crate::memory::{self, Area, Backing, Code, Memory, user};
 
 /// The start of the stubs that contain an address, and their origins.
@@ -45,6 +46,16 @@ pub fn copy_of(address: u64) -> Option<u64> {
     // The area may not name its stubs: some programs move their code to anonymous memory at the same address.
     let (stubs, _) = memory.areas_in(&(address..address + (1 << 31))).find(|(_, area)| area.code == Code::Stubs)?;
     Some(stubs + u64::from(at(&memory, stubs)?.1.copy(distance(stubs, address)?)?))
+}
+
+/// Whether a program at this address is in the middle of its way into a stub, on a bridge in a function's padding.
+pub fn is_on_bridge(rip: u64) -> bool {
+    let (memory, padding) = (memory::current(), rip - 2);
+    let is_readable = padding % PAGE + 7 <= PAGE && memory.borrow().is_present(padding, false);
+    let Some(Ok([0xeb, _, 0xe9, distance @ ..])) = is_readable.then(|| user::get::<[u8; 7]>(padding)) else {
+        return false;
+    };
+    memory.borrow().code_at((padding + 7).wrapping_add_signed(i32::from_le_bytes(distance).into())) == Code::Stubs
 }
 
 static DETACHED: Single<u64> = Single::new(0);

@@ -173,6 +173,11 @@ impl Checker<'_> {
             require!(new.is_invalid() && is_same && length == original.len(), "the kernel would emulate {trapped:?}");
             return Ok(None);
         }
+        if original.mnemonic() == Mnemonic::Nop && new.is_jmp_short() && new.near_branch_target() == original.next_ip()
+        {
+            return Ok(None);
+        }
+        let new = if new.is_jmp_short() { self.bridge(new.near_branch_target())? } else { new };
         require!(self.offset(new.near_branch_target()).is_some(), "{address:#x} does not lead to a stub");
         if self.origins.is_overwritten(distance) {
             require!(new.is_jmp_near(), "{address:#x} has no jump");
@@ -180,6 +185,13 @@ impl Checker<'_> {
         }
         require!(new.code() == original.code() && new.len() == original.len(), "{address:#x} has another jump");
         Ok(Some((new.near_branch_target(), original.near_branch_target())))
+    }
+
+    /// The instruction that another patch of this page has at an address.
+    fn bridge(&self, address: u64) -> Result<Instruction, String> {
+        let patch = places::touching(&self.rewritten.patches, address, 1).filter(|_| address >> 12 == self.page);
+        let patch = patch.ok_or_else(|| format!("{address:#x} has no bridge"))?;
+        Ok(decode(&self.patched(patch, address), address))
     }
 
     /// Compares the next step of both sides, and returns where they may be afterwards.

@@ -17,7 +17,7 @@ fn instructions(file: &File) -> impl Iterator<Item = Instruction> {
 }
 
 /// The last patch that changes one of these bytes.
-fn touching(patches: &[Patch], start: u64, bytes: usize) -> Option<&Patch> {
+pub fn touching(patches: &[Patch], start: u64, bytes: usize) -> Option<&Patch> {
     let before = patches.partition_point(|patch| patch.address < start.saturating_add(bytes as u64));
     patches[..before].last().filter(|patch| start < end(patch))
 }
