@@ -99,3 +99,8 @@ fn a_full_file_cache_keeps_recently_used_files_and_writes_through_mappings() {
 fn thousands_of_files_stay_cached_until_memory_is_short() {
     passes(include_str!("programs/ageing/file_cache.c"));
 }
+
+#[test]
+fn a_deleted_file_is_freed_with_its_last_user() {
+    passes(include_str!("programs/ageing/orphans.c"));
+}

@@ -113,6 +113,8 @@ pub struct FileSystem<D> {
     /// For each group, a bitmap of the blocks that the running transaction has freed.
     freed: BTreeMap<u32, Vec<u8>>,
     backlog: discard::Backlog,
+    /// The predecessors in the orphan list. They are only hints, because a failed operation does not restore them.
+    previous_orphans: BTreeMap<u32, u32>,
     time: i64,
     /// Whether a commit has failed.
     stopped: bool,
@@ -158,6 +160,7 @@ impl<D: Device> FileSystem<D> {
             system_blocks,
             freed,
             backlog: discard::Backlog::default(),
+            previous_orphans: BTreeMap::new(),
             time: 0,
             stopped: false,
             waits_for_space: false,

@@ -2,39 +2,51 @@
 //! shows which files must still be freed or truncated.
 
 use crate::error::{Result, corrupt};
-use crate::inode::FileType;
+use crate::inode::{FileType, Inode};
 use crate::{Device, FileSystem};
 
 impl<D: Device> FileSystem<D> {
     /// Adds an inode to the front of the list.
     pub(crate) fn add_orphan(&mut self, number: u32) -> Result<()> {
         let mut inode = self.inode(number)?;
-        inode.set_next_orphan(self.first_orphan()?);
+        let next = self.first_orphan()?;
+        inode.set_next_orphan(next);
+        self.previous_orphans.insert(next, number);
         self.put_inode(&mut inode)?;
         self.set_first_orphan(number)
+    }
+
+    /// The inode before one that is not the first of the list.
+    fn previous_orphan(&mut self, number: u32, hint: Option<u32>) -> Result<Inode> {
+        if let Some(Ok(previous)) = hint.map(|hint| self.inode(hint))
+            && previous.next_orphan() == number
+        {
+            return Ok(previous);
+        }
+        let mut at = self.first_orphan()?;
+        // Only a damaged list is longer than the number of inodes.
+        for _ in 0..self.layout.inodes {
+            let previous = self.inode(at)?;
+            match previous.next_orphan() {
+                0 => break,
+                next if next == number => return Ok(previous),
+                next => at = next,
+            }
+        }
+        corrupt("chain of removed files, without inode", number.into())
     }
 
     /// Removes an inode from the list.
     pub(crate) fn remove_orphan(&mut self, number: u32) -> Result<()> {
         let mut inode = self.inode(number)?;
-        let next = inode.next_orphan();
-        let mut at = self.first_orphan()?;
-        if at == number {
+        let (next, hint) = (inode.next_orphan(), self.previous_orphans.remove(&number));
+        if self.first_orphan()? == number {
             self.set_first_orphan(next)?;
         } else {
-            // Only a damaged list is longer than the number of inodes.
-            for _ in 0..self.layout.inodes {
-                let mut before = self.inode(at)?;
-                if before.next_orphan() == number {
-                    before.set_next_orphan(next);
-                    self.put_inode(&mut before)?;
-                    break;
-                }
-                at = before.next_orphan();
-                if at == 0 {
-                    return corrupt("chain of removed files, without inode", number.into());
-                }
-            }
+            let mut previous = self.previous_orphan(number, hint)?;
+            previous.set_next_orphan(next);
+            self.previous_orphans.insert(next, previous.number);
+            self.put_inode(&mut previous)?;
         }
         inode.set_next_orphan(0);
         self.put_inode(&mut inode)

@@ -121,3 +121,20 @@ fn reading_alone_evicts_blocks_too() {
     names(&mut fs, all[0]);
     assert!(disk.requests() > before, "the cache has kept all blocks");
 }
+
+#[test]
+fn releasing_a_deleted_file_reads_only_its_neighbour_in_the_orphan_list() {
+    let disk = Disk::new(make(8 << 10, &["-b", "1024", "-N", "1000"]));
+    let mut fs = mount(&disk);
+    let mut delete = || fs.create(ROOT, b"file", &FILE).and_then(|_| fs.unlink(ROOT, b"file")).unwrap().inode;
+    // Few blocks stay cached then.
+    disk.set_memory_short(true);
+    let orphans = Vec::from_iter((0..900).map(|_| delete()));
+    fs.commit().unwrap();
+    let before = disk.requests();
+    [1, 0, 2].into_iter().for_each(|index| fs.release(orphans[index]).unwrap());
+    assert!(disk.requests() - before < 30, "{} requests", disk.requests() - before);
+    orphans[3..].iter().for_each(|&orphan| fs.release(orphan).unwrap());
+    fs.unmount().unwrap();
+    assert_clean(&disk.image(), "after 900 orphans");
+}

@@ -28,6 +28,10 @@ impl<T> InodeCache<T> {
         self.by_inode.get(&inode).map(|(_, file)| file)
     }
 
+    pub fn get_mut(&mut self, inode: u32) -> Option<&mut T> {
+        self.by_inode.get_mut(&inode).map(|(_, file)| file)
+    }
+
     /// Finds a file, and makes it the most recently used.
     pub fn touch(&mut self, inode: u32) -> Option<&T> {
         let (last_use, file) = self.by_inode.get_mut(&inode)?;

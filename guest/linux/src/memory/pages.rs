@@ -573,7 +573,8 @@ impl Pages {
     /// Makes written data durable.
     pub fn sync(&self) -> Answer<()> {
         match &self.source {
-            Source::Stored(stored, _) => stored.store()?.sync(),
+            // Another thread may have unmapped a deleted file meanwhile.
+            Source::Stored(stored, _) => stored.store.upgrade().map_or(Ok(()), |store| store.sync()),
             _ => Ok(()),
         }
     }

@@ -23,6 +23,7 @@ use crate::clock;
 use crate::errno::{Answer, Errno};
 use crate::sched::{Lock, Locked, WaitQueue};
 
+use cache::Cached;
 pub use cache::reclaim;
 use node::VolumeNode;
 pub(super) use node::new_inode;
@@ -39,9 +40,9 @@ pub struct Volume {
     hides_lost_and_found: Cell<bool>,
     system: Lock<System>,
     /// The files that were accessed, by inode.
-    nodes: RefCell<InodeCache<Rc<VolumeNode>>>,
-    /// Files without a name. Their space is freed when they are closed.
-    unlinked: RefCell<Vec<u32>>,
+    nodes: RefCell<InodeCache<Cached>>,
+    /// Files that have neither a name nor a user. The next holder of the lock frees their space.
+    closed_orphans: RefCell<Vec<u32>>,
     /// Files that were emptied, written again and closed, and whose new contents are not on the disk yet.
     rewritten: RefCell<Vec<u32>>,
     /// Files whose data the disk could not write, which no program has been told yet.
@@ -84,7 +85,7 @@ pub fn mount(disk: Disk, place: &Rc<Dentry>, read_only: bool) -> Answer<Rc<Volum
         hides_lost_and_found: Cell::new(false),
         system: Lock::new(system),
         nodes: RefCell::new(InodeCache::new()),
-        unlinked: RefCell::default(),
+        closed_orphans: RefCell::default(),
         rewritten: RefCell::default(),
         failed,
         changed: Cell::new(false),
@@ -101,7 +102,7 @@ pub fn unmount() {
     for volume in volumes() {
         volume.write_back();
         let mut system = volume.lock();
-        volume.release_unlinked(&mut system, true);
+        volume.release_all_orphans(&mut system);
         if let Err(error) = system.unmount() {
             report!("linux: volume: {error}");
         }
@@ -133,7 +134,7 @@ impl Volume {
     pub(super) fn lock(&self) -> Locked<'_, System> {
         let mut system = self.system.lock();
         system.set_time(clock::wall_ns() as i64);
-        self.release_unlinked(&mut system, false);
+        self.release_closed_orphans(&mut system);
         system
     }
 

@@ -26,6 +26,8 @@ pub(super) struct VolumeNode {
     pub times_changed: Cell<bool>,
     /// Whether it has lost its contents by a truncation since it was last closed.
     pub was_emptied: Cell<bool>,
+    /// Whether its space must be freed after it is dropped.
+    pub is_orphan: Cell<bool>,
     /// The contents of a regular file.
     pub pages: Option<Rc<Pages>>,
     /// An error while data were written back, which no program has been told yet.
@@ -43,6 +45,7 @@ impl VolumeNode {
                 attributes: Cell::new(attributes),
                 times_changed: Cell::new(false),
                 was_emptied: Cell::new(false),
+                is_orphan: Cell::new(false),
                 pages: regular.then(|| Rc::new(Pages::new(Source::Stored(stored, attributes.size)))),
                 error: Cell::new(None),
             }
@@ -59,16 +62,10 @@ impl VolumeNode {
     }
 
     /// Whether it has state that is not on the disk.
-    fn is_needed(&self) -> bool {
+    pub(super) fn is_needed(&self) -> bool {
         self.must_be_written()
             || self.pages.as_ref().is_some_and(|pages| pages.may_have_mapped_writes())
             || self.error.get().is_some()
-            || self.attributes.get().links == 0
-    }
-
-    /// Whether it must stay in the cache.
-    pub(super) fn is_pinned(self: &Rc<Self>) -> bool {
-        self.is_used() || self.is_needed()
     }
 
     /// Updates the attributes after an operation has changed them on the disk.

@@ -99,7 +99,7 @@ impl Node for VolumeNode {
         let target = self.own(target)?;
         let mut system = self.volume.lock_to_change();
         system.link(target.number, self.number, name).map_err(errno)?;
-        self.volume.unlinked.borrow_mut().retain(|&number| number != target.number);
+        self.volume.set_orphan(target.number, false);
         target.refresh(&mut system);
         self.refresh(&mut system);
         Ok(())

@@ -8,6 +8,7 @@ use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use lockstep_ext4::Changes;
 use lockstep_runtime::report;
 
+use super::cache::Cached;
 use super::node::VolumeNode;
 use super::{System, Volume, errno, volumes};
 use crate::clock;
@@ -83,10 +84,10 @@ impl Volume {
             let _ = system.commit();
         }
         drop(system);
-        let pinned_after = |inode| self.nodes.borrow().after(inode).find(|node| node.is_pinned()).cloned();
+        let pinned_after = |inode| self.nodes.borrow().after(inode).filter(|it| it.is_pinned()).find_map(Cached::node);
         let (mut last, mut mapped) = (0, false);
         // Files with higher numbers are new, and a program may create them as fast as they are written.
-        let highest = self.nodes.borrow().after(0).next_back().map_or(0, |node| node.number);
+        let highest = self.nodes.borrow().after(0).rev().find_map(Cached::node).map_or(0, |node| node.number);
         while let Some(node) = pinned_after(last).filter(|node| node.number <= highest) {
             last = node.number;
             mapped |= node.pages.as_ref().is_some_and(|pages| pages.look_at_mapped());
