@@ -43,6 +43,15 @@ impl Record<'_> {
         self.name == b"." || self.name == b".."
     }
 
+    fn has_name(&self, name: &[u8]) -> bool {
+        self.inode != 0 && self.name == name
+    }
+
+    /// Whether another name fits into it, in a block whose records stop at `end`.
+    fn has_room(&self, name: &[u8], end: usize) -> bool {
+        self.offset < end && self.length >= self.needs() + record_bytes(name)
+    }
+
     fn needs(&self) -> usize {
         if self.inode == 0 { 0 } else { record_bytes(self.name) }
     }
@@ -178,10 +187,22 @@ impl<D: Device> FileSystem<D> {
         Ok((logical, block))
     }
 
+    /// The first block with such a record. The others need not stay cached: a directory may be larger than the memory.
+    fn scan(&mut self, directory: &Inode, is_wanted: impl Fn(Record) -> bool) -> Result<Option<u32>> {
+        for logical in 0..self.directory_blocks(directory) {
+            let (block, bytes) = self.directory_block(directory, logical)?;
+            if records(&bytes).any(&is_wanted) {
+                return Ok(Some(logical));
+            }
+            self.store.unpin(block);
+        }
+        Ok(None)
+    }
+
     /// Finds a name in one block.
     pub(crate) fn find_in(&mut self, directory: &Inode, logical: u32, name: &[u8]) -> Result<Option<Found>> {
         let (block, bytes) = self.directory_block(directory, logical)?;
-        let found = records(&bytes).find(|record| record.inode != 0 && record.name == name);
+        let found = records(&bytes).find(|record| record.has_name(name));
         Ok(found.map(|record| Found { block, offset: record.offset, inode: record.inode }))
     }
 
@@ -192,12 +213,8 @@ impl<D: Device> FileSystem<D> {
         if directory.indexed() {
             return self.find_indexed(directory, name);
         }
-        for logical in 0..self.directory_blocks(directory) {
-            if let Some(found) = self.find_in(directory, logical, name)? {
-                return Ok(Some(found));
-            }
-        }
-        Ok(None)
+        let logical = self.scan(directory, |record| record.has_name(name))?;
+        logical.map_or(Ok(None), |logical| self.find_in(directory, logical, name))
     }
 
     /// Adds a name to a block. Returns false if there is no room.
@@ -210,14 +227,9 @@ impl<D: Device> FileSystem<D> {
         kind: u8,
     ) -> Result<bool> {
         let (block, bytes) = self.directory_block(directory, logical)?;
-        let (end, needed) = (self.records_end(), record_bytes(name));
-        let room = records(&bytes).take_while(|record| record.offset < end);
-        let Some((offset, length, used)) = room
-            .map(|record| (record.offset, record.length, record.needs()))
-            .find(|(_, length, used)| length - used.min(length) >= needed)
-        else {
-            return Ok(false);
-        };
+        let end = self.records_end();
+        let Some(record) = records(&bytes).find(|record| record.has_room(name, end)) else { return Ok(false) };
+        let (offset, length, used) = (record.offset, record.length, record.needs());
         self.change_leaf(directory, block, |bytes| {
             if used > 0 {
                 put16(bytes, offset + 4, used as u16);
@@ -239,18 +251,17 @@ impl<D: Device> FileSystem<D> {
         if directory.indexed() {
             return self.add_indexed(directory, name, inode, kind);
         }
-        let blocks = self.directory_blocks(directory);
-        for logical in 0..blocks {
-            if self.add_to(directory, logical, name, inode, kind)? {
-                return Ok(());
-            }
+        let end = self.records_end();
+        if let Some(logical) = self.scan(directory, |record| record.has_room(name, end))?
+            && self.add_to(directory, logical, name, inode, kind)?
+        {
+            return Ok(());
         }
-        if blocks == 1 && self.layout.directory_index() {
+        if self.directory_blocks(directory) == 1 && self.layout.directory_index() {
             self.make_index(directory)?;
             return self.add_indexed(directory, name, inode, kind);
         }
         let (_, block) = self.grow_directory(directory)?;
-        let end = self.records_end();
         self.change_leaf(directory, block, |bytes| put_record(bytes, 0, end, inode, kind, name))
     }
 
@@ -297,13 +308,7 @@ impl<D: Device> FileSystem<D> {
     }
 
     pub(crate) fn is_empty(&mut self, directory: &Inode) -> Result<bool> {
-        for logical in 0..self.directory_blocks(directory) {
-            let (_, bytes) = self.directory_block(directory, logical)?;
-            if records(&bytes).any(|record| record.inode != 0 && !record.is_dots()) {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+        Ok(self.scan(directory, |record| record.inode != 0 && !record.is_dots())?.is_none())
     }
 
     /// Reads some entries, including `.` and `..`, from a cookie on; 0 is the start. An empty result means the end.

@@ -270,11 +270,26 @@ impl<D: Device> Store<D> {
         Ok(())
     }
 
+    fn is_over_limit(&self) -> bool {
+        let limit = if self.device.is_memory_short() { MIN_BLOCKS } else { CACHED_BLOCKS };
+        self.cache.len() > limit + self.changed.len() + self.logged.len()
+    }
+
     /// Removes clean blocks that were not used recently, if there are too many.
     pub(crate) fn sweep(&mut self) {
-        let limit = if self.device.is_memory_short() { MIN_BLOCKS } else { CACHED_BLOCKS };
-        if self.cache.len() > limit + self.changed.len() + self.logged.len() {
+        if self.is_over_limit() {
             self.evict();
+        }
+    }
+
+    /// Lets a block go before the operation ends. That must check it again before it changes it.
+    pub(crate) fn unpin(&mut self, number: u64) {
+        if self.in_operation
+            && self.is_over_limit()
+            && !self.changed.contains(&number)
+            && !self.logged.contains(&number)
+        {
+            self.cache.remove(&number);
         }
     }
 

@@ -138,3 +138,30 @@ fn releasing_a_deleted_file_reads_only_its_neighbour_in_the_orphan_list() {
     fs.unmount().unwrap();
     assert_clean(&disk.image(), "after 900 orphans");
 }
+
+#[test]
+fn a_change_does_not_keep_a_whole_directory_in_memory() {
+    let disk = Disk::new(make(8 << 10, &["-b", "1024", "-O", "^dir_index"]));
+    let mut fs = mount(&disk);
+    let directory = fs.create(ROOT, b"many", &New { node: Node::Directory, ..FILE }).unwrap();
+    let (file, name) =
+        (fs.create(ROOT, b"file", &FILE).unwrap(), |number: usize| format!("{number:0255}").into_bytes());
+    // They fill 200 blocks.
+    (0..600).for_each(|number| fs.link(file, directory, &name(number)).unwrap());
+    let check = |mut fs: FileSystem<Disk>, change: &dyn Fn(&mut FileSystem<Disk>)| {
+        fs.unmount().unwrap();
+        let mut fs = mount(&disk);
+        disk.set_memory_short(true);
+        change(&mut fs);
+        disk.set_memory_short(false);
+        let before = disk.requests();
+        assert_eq!(fs.lookup(directory, b"none"), Err(Error::NotFound));
+        assert!(disk.requests() - before > 100, "only {} blocks were not cached", disk.requests() - before);
+        fs
+    };
+    fs = check(fs, &|fs| fs.link(file, directory, &name(600)).unwrap());
+    (0..600).for_each(|number| assert!(!fs.unlink(directory, &name(number)).unwrap().last));
+    fs = check(fs, &|fs| assert_eq!(fs.remove_directory(ROOT, b"many"), Err(Error::NotEmpty)));
+    fs.unmount().unwrap();
+    assert_clean(&disk.image(), "after changes with little memory");
+}
