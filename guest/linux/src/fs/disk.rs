@@ -214,7 +214,9 @@ impl Disk {
         buffer
     }
 
+    /// Waits for room in the queue, which all volumes share.
     fn submit(&self, operation: Operation) -> Result<u64, DeviceError> {
+        self.wait(false, || (self.requests.disk.borrow().room() > 0).then_some(()));
         self.requests.unseen.set(true);
         self.requests.disk.borrow_mut().submit(operation).map_err(|(error, _)| fail(error))
     }
