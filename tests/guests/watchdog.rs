@@ -84,6 +84,13 @@ fn a_soft_lockup_ends_too_and_replays() {
 }
 
 #[test]
+fn a_deadlock_is_a_panic() {
+    let (_directory, image) = image();
+    let ran = lockstep(&["run", "-m", "272", "--root", &image, "--", "/program", "deadlock"]);
+    assert!(ran.status.code() == Some(101) && text(&ran).contains("hangs (deadlock)"), "{}", text(&ran));
+}
+
+#[test]
 fn long_a_successor_has_a_watchdog_and_a_requested_end_is_no_crash() {
     let (_directory, image) = image();
     let mut lost = pair(&image, "ring0 2");

@@ -23,6 +23,11 @@ pub fn touch_watchdog() {
     VITALS.heartbeat.store(VITALS.heartbeat.load(Relaxed).wrapping_add(1), Relaxed);
 }
 
+/// Panics, unless the watchdog is off. The host cannot tell a deadlock from an idle guest.
+pub fn on_deadlock() {
+    assert!(VITALS.watchdog_threshold_s.load(Relaxed) == 0, "watchdog: the guest's kernel hangs (deadlock)");
+}
+
 /// Shows the use of memory. It passes no safepoint, so the host never sees a part of it.
 pub fn show_memory(total_bytes: u64, available_bytes: u64) {
     VITALS.total_bytes.store(total_bytes, Relaxed);

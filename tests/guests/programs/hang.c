@@ -54,5 +54,6 @@ int main(int count, char **words) {
     if (!strcmp(words[1], "hard")) jump_to_itself();
     if (!strcmp(words[1], "ring0")) gate(ENDLESS_LOOP, 0, DIE);
     if (!strcmp(words[1], "soft")) gate(1L << 62, 1000, SPIN);
+    if (!strcmp(words[1], "deadlock")) assert(dprintf(open("/proc/provoke-crash", O_WRONLY), "DEADLOCK") > 0);
     work();
 }

@@ -18,6 +18,7 @@ use lockstep_runtime::{gate, pv, report};
 use super::group_commit;
 use crate::memory::{frames, heap};
 use crate::sched::{self, WaitQueue};
+use crate::vitals;
 
 /// The most writes that are in flight behind their threads, and their bytes.
 const MOST_BEHIND: (usize, usize) = (32, 2 << 20);
@@ -126,6 +127,10 @@ pub fn poll() {
 /// Called before the processor sleeps. Returns true if a request is complete: the processor must not sleep then.
 pub fn before_sleep() -> bool {
     let requests = REQUESTS.borrow_mut();
+    // No thread can run, and only the disk could wake the holder of a lock.
+    if sched::has_locks() && requests.as_ref().is_none_or(|requests| requests.disk.borrow().in_flight() == 0) {
+        vitals::on_deadlock();
+    }
     requests.as_ref().is_some_and(|requests| {
         requests.unseen.set(false);
         requests.disk.borrow_mut().before_sleep()

@@ -3,17 +3,18 @@
 use alloc::format;
 use alloc::string::{String, ToString};
 
+use linux_raw_sys::general::CAP_SYS_ADMIN;
 use lockstep_runtime::ring0;
 
-use super::Content::{Fixed, Link, LongText, Text};
+use super::Content::{Fixed, Link, LongText, Setting, Text};
 use super::{Table, mounts};
 use crate::arch::cpu;
-use crate::errno::Answer;
+use crate::errno::{Answer, EINVAL};
 use crate::fs::FileId;
 use crate::fs::locks::{self, Lock, Owner};
 use crate::memory::fallible;
 use crate::process::namespace::shown;
-use crate::process::{self, thread, usage};
+use crate::process::{self, credentials, thread, usage};
 use crate::sched::{Task, load};
 use crate::{clock, sched};
 
@@ -38,6 +39,7 @@ pub const FILES: Table = &[
     ("modules", Fixed("")),
     ("mounts", Link(|| "self/mounts".into())),
     ("partitions", Fixed("major minor  #blocks  name\n\n")),
+    ("provoke-crash", Setting(|| "DEADLOCK\n".into(), provoke_crash)),
     ("self", Link(|| shown(process::current().id).to_string())),
     ("stat", Text(stat)),
     ("thread-self", Link(|| format!("{}/task/{}", shown(process::current().id), shown(thread::current().id)))),
@@ -98,4 +100,14 @@ fn stat() -> String {
 fn uptime() -> String {
     let (all, idle) = (clock::now_ns() / TICK_NS, busy_and_idle().1);
     format!("{}.{:02} {}.{:02}\n", all / 100, all % 100, idle / 100, idle % 100)
+}
+
+/// For tests of the watchdog, like Linux's LKDTM.
+fn provoke_crash(kind: &str) -> Answer<()> {
+    credentials::require(CAP_SYS_ADMIN)?;
+    if kind == "DEADLOCK" {
+        let lock = sched::Lock::new(());
+        let _twice = [lock.lock(), lock.lock()];
+    }
+    Err(EINVAL)
 }

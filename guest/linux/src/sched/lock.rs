@@ -3,6 +3,7 @@
 use alloc::rc::Rc;
 use core::cell::{Cell, RefCell, RefMut};
 use core::ops::{Deref, DerefMut};
+use core::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use lockstep_runtime::single::Single;
 use lockstep_runtime::{ring0, safepoint};
@@ -18,6 +19,14 @@ struct Device {
 
 static ALONE: Single<Option<Device>> = Single::new(None);
 
+/// The sum of all threads' numbers of locks.
+static LOCKS: AtomicU32 = AtomicU32::new(0);
+
+/// Whether any thread holds a lock, or waits [`alone`].
+pub fn has_locks() -> bool {
+    LOCKS.load(Relaxed) > 0
+}
+
 /// Runs `work`, which may wait for locks and for one device, in the middle of a system call that has borrowed any other
 /// state. Meanwhile no timer expires, and another thread runs only until it has released its locks. `poll` and `sleep`
 /// are as in [`Devices`](super::Devices).
@@ -32,6 +41,7 @@ pub fn alone<T>(poll: fn(), sleep: fn(u64), work: impl FnOnce() -> T) -> T {
 
 /// Changes the running thread's number of locks, and returns it.
 fn count_locks(change: i32) -> u32 {
+    LOCKS.store(LOCKS.load(Relaxed).wrapping_add_signed(change), Relaxed);
     let thread = current();
     let locks = &thread.waits().locks;
     locks.set(locks.get().wrapping_add_signed(change));
@@ -53,7 +63,8 @@ pub(super) fn next_while_alone() -> Option<Rc<dyn Task>> {
     }
 }
 
-/// A lock that a thread may hold while it waits. Threads get it in the order of their requests.
+/// A lock that a thread may hold while it waits for the disk or another lock, and for nothing else. Threads get it in
+/// the order of their requests.
 pub struct Lock<T> {
     value: RefCell<T>,
     next_ticket: Cell<u64>,
