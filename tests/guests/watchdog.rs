@@ -1,6 +1,7 @@
 //! Tests the ends of a kernel that hangs: by the watchdog, and by a forced stop. `programs/hang.c` is the program.
 
 use lockstep::testbed::pair::{Host, words};
+use lockstep::testbed::process::Process;
 use support::linux::compiled_image;
 use support::pair::{Pair, Setup};
 use support::recording::process::{lockstep, path, text};
@@ -40,6 +41,14 @@ fn hangs(pair: &Pair) {
     });
 }
 
+/// Starts a switch, for which a hung guest never pauses.
+fn begins_switch(pair: &Pair) -> [Process; 2] {
+    // One is refused, because the other is under way.
+    let both = [0, 1].map(|_| pair.starts(0, &["switch", &pair.side(0).control().unwrap()]));
+    support::eventually("a switch is under way", || both.iter().any(|it| it.has_ended()).then_some(()));
+    both
+}
+
 /// Checks that a host ends with this status. Returns whether its own watchdog has fired.
 #[track_caller]
 fn ends(pair: &mut Pair, side: usize, status: i32) -> bool {
@@ -62,11 +71,7 @@ fn a_forced_stop_ends_a_hung_pair_even_during_a_switch() {
         let mut pair = pair(&image, how);
         hangs(&pair);
         let address = pair.side(0).control().unwrap();
-        // One is refused, because the other is under way.
-        let switches = switches.then(|| [0, 1].map(|_| pair.starts(0, &["switch", &address])));
-        if let Some(both) = &switches {
-            support::eventually("a switch is under way", || both.iter().any(|it| it.has_ended()).then_some(()));
-        }
+        let _switch = switches.then(|| begins_switch(&pair));
         let stopped = pair.lockstep(0, &["stop", "--grace", "0", &address]);
         assert!(stopped.status.success(), "{}", text(&stopped));
         assert_eq!([0, 1].map(|side| ends(&mut pair, side, 0)), [false; 2]);
@@ -98,10 +103,13 @@ fn long_a_successor_has_a_watchdog_and_a_requested_end_is_no_crash() {
     lost.kill(0);
     assert!(ends(&mut lost, 1, 101));
 
-    let mut stopped = pair(&image, "hard 2");
-    hangs(&stopped);
-    let _stop = stopped.starts(0, &["stop", "--grace", "1h", &stopped.side(0).control().unwrap()]);
-    assert_eq!([0, 1].map(|side| ends(&mut stopped, side, 0)), [true, false]);
+    for switches in [false, true] {
+        let mut stopped = pair(&image, "hard 2");
+        hangs(&stopped);
+        let _switch = switches.then(|| begins_switch(&stopped));
+        let _stop = stopped.starts(0, &["stop", "--grace", "1h", &stopped.side(0).control().unwrap()]);
+        assert_eq!([0, 1].map(|side| ends(&mut stopped, side, 0)), [true, false]);
+    }
 }
 
 #[test]

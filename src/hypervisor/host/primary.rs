@@ -411,6 +411,9 @@ impl RoleDriver for Driver<'_> {
                 None => self.feed(Input::StopRequested)?,
             }
         }
+        if self.host.operations.contains(&Operation::PowerButton) {
+            self.role.recording.events.expect_power_button();
+        }
         Ok(())
     }
 

@@ -98,7 +98,8 @@ struct State {
     /// The timer thread leaves out ticks, and must be woken when the guest runs again.
     dozes: bool,
     ended: bool,
-    stops_if_stuck: bool,
+    /// An end that was requested, and may not be among the events yet.
+    expected_end: Option<EndRequest>,
     /// The machine is paused.
     paused: bool,
     /// The operator's commands, in order.
@@ -366,7 +367,13 @@ impl HostEvents {
     /// Requests that the machine stops if an event is overdue and the guest cannot be preempted.
     #[doc(hidden)]
     pub fn stop_if_stuck(&self) {
-        self.state().stops_if_stuck = true;
+        self.state().expected_end = Some(EndRequest::Forced);
+    }
+
+    /// The power button will be pressed after a switch. If the guest hangs before, its end is no crash.
+    #[doc(hidden)]
+    pub fn expect_power_button(&self) {
+        self.state().expected_end.get_or_insert(EndRequest::Orderly);
     }
 
     /// Requests that the machine stops, even if it reaches no further execution point.
@@ -380,10 +387,8 @@ impl HostEvents {
     #[doc(hidden)]
     pub fn end_request(&self) -> Option<EndRequest> {
         let state = self.state();
-        if state.stops_if_stuck {
-            return Some(EndRequest::Forced);
-        }
-        (state.due.stop || state.controls.contains(&Control::PowerButton)).then_some(EndRequest::Orderly)
+        let is_due = state.due.stop || state.controls.contains(&Control::PowerButton);
+        state.expected_end.or(is_due.then_some(EndRequest::Orderly))
     }
 
     /// The processor time of the vCPU thread and its guest, in nanoseconds.
