@@ -142,6 +142,11 @@ pub async fn run<L: Log + Send + 'static>(
                 // A change that finds the disk lost never ends, so the guest would wait for ever.
                 has_lost_disk = backends.disk.as_ref().is_some_and(|disk| disk.lost().is_some());
                 if stopping && !has_lost_disk {
+                    if backends.has_early_writes() {
+                        // They are from a pair's snapshot. An abandoned guest would not wait for them.
+                        events.force_stop();
+                        continue;
+                    }
                     tracing::warn!("the guest reaches no safepoint and no exit: stopping it here");
                 }
                 if stopping || has_lost_disk {
