@@ -163,6 +163,7 @@ fn kernel_keys(service: &Service) -> serde_json::Map<String, Value> {
         [_, soft, hard] => (limit.name(), json!({ "soft": soft, "hard": hard })),
     });
     let keys = compact(json!({
+        "oom_score_adj": service.oom_score_adj,
         "read_only": service.read_only,
         "shm_size": service.shm_bytes.map(|bytes| bytes.to_string()),
         "sysctls": BTreeMap::from_iter(service.sysctls.iter().map(|sysctl| (sysctl.name(), sysctl.value()))),

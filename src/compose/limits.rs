@@ -1,4 +1,4 @@
-//! What a service asks of its kernel: `ulimits` and `sysctls`.
+//! What a service asks of its kernel: `ulimits`, `sysctls` and `oom_score_adj`.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -25,6 +25,15 @@ const RESOURCES: [&str; 16] = [
     "rtprio",
     "rttime",
 ];
+
+/// Release 0.6 has accepted any value, so an invalid one is no error.
+pub(crate) fn oom_score_adj(field: &Field<'_>) -> Option<i16> {
+    let value = field.node.text().and_then(|text| text.parse().ok()).filter(|value| (-1000..=1000).contains(value));
+    if value.is_none() {
+        field.warn("ignored: it must be a whole number from -1000 to 1000");
+    }
+    value.filter(|value| *value != 0)
+}
 
 /// A resource limit: `NAME=SOFT[:HARD]`, where -1 is none.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

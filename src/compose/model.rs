@@ -101,6 +101,9 @@ pub struct Service {
     pub memory_bytes: Option<u64>,
     /// The size of its `/dev/shm`.
     pub shm_bytes: Option<u64>,
+    /// `oom_score_adj`, unless it is 0.
+    #[doc(hidden)]
+    pub oom_score_adj: Option<i16>,
     /// Whether its root file system is read-only.
     pub read_only: bool,
     /// The limits of its processes.

@@ -43,6 +43,7 @@ pub(crate) fn read<'a>(project: &str, name: &str, field: &Field<'a>, resources: 
         stop_grace_period: field.get("stop_grace_period").and_then(|field| field.duration()),
         memory_bytes: memory(field),
         shm_bytes: setting(field, "shm_size").and_then(|size| size.size()).filter(|bytes| *bytes != 0),
+        oom_score_adj: setting(field, "oom_score_adj").and_then(|field| limits::oom_score_adj(&field)),
         read_only: setting(field, "read_only").and_then(|flag| flag.boolean()).unwrap_or(false),
         ulimits: limits::ulimits(field),
         sysctls: limits::sysctls(field),

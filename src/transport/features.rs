@@ -34,6 +34,7 @@ declare! {
         RECORDINGS = "recordings", "--keep-last";
         RESTART_POLICIES = "restart-policies", "this policy of --restart";
         MEMORY_LIMITS = "mem-limit", "`mem_limit` in a shared VM";
+        OOM_SCORES = "oom-score-adj", "`oom_score_adj` in a shared VM";
         NETWORKS = "networks", "networks";
         ON_DEMAND = "on-demand", "checkpoint=on-demand";
         FILES_IN_VOLUMES = "files-in-volumes", "files inside volumes";

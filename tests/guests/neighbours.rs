@@ -49,6 +49,22 @@ fn the_service_beyond_its_memory_limit_is_killed_and_not_its_larger_neighbour() 
 }
 
 #[test]
+fn oom_score_adj_counts_in_a_shared_vm_but_boots_none() {
+    let project = project("");
+    let (user, read) = (&project.0, "cat /proc/self/oom_score_adj /proc/1/oom_score_adj | xargs");
+    // Release 0.6 has written this record for the second file, too.
+    define(user, &["db: volumes: [v:/v]", "web: volumes: [v:/v]"]);
+    user.gets("compose up -d");
+    says(user, "db", "touch /dev/shm/same-boot");
+    define(user, &["db: volumes: [v:/v], oom_score_adj: -500", "web: volumes: [v:/v]"]);
+    let (_, said) = user.gets("compose up -d");
+    assert!(said.contains("`oom_score_adj` does not count yet"), "{said}");
+    assert_eq!(says(user, "db", "ls /dev/shm"), "same-boot");
+    user.gets("compose up -d --force-recreate");
+    assert_eq!(["db", "web"].map(|service| says(user, service, read)), ["-500 -500", "0 0"]);
+}
+
+#[test]
 fn up_fails_with_both_names_if_two_services_take_one_port_late() {
     let project = project("");
     let server = "volumes: [v:/v], restart: always, expose: [80], command: [sh, -c, 'sleep 3; exec httpd -f']";

@@ -357,8 +357,10 @@ impl<'a> Settings<'a> {
 
     /// Makes it the VM of one command: `label` replaces the `PROJECT/SERVICE` in its record, which gets this `id`.
     pub fn make_one_off(&mut self, label: String, id: u32) {
-        // Alone in its VM it needs no limit, for which an agent may be too old.
-        self.launch.options.program.containers.iter_mut().for_each(|container| container.memory_limit_mib = None);
+        // Alone in its VM it needs no limit or rank, for which an agent may be too old.
+        for container in &mut self.launch.options.program.containers {
+            (container.memory_limit_mib, container.oom_score_adj) = (None, None);
+        }
         (self.launch.options.program.service, self.one_off_id) = (Some(label), Some(id));
     }
 

@@ -376,7 +376,7 @@ impl<'a> Plan<'a> {
         for vm in BTreeSet::from_iter(self.services.iter().filter(|it| it.is_container()).map(|it| &it.vm)) {
             let members = Vec::from_iter(self.services.iter().filter(|member| member.vm == *vm));
             let mut settings = Settings::of_pod(self.project, &members)?;
-            settings.defer_memory_limits(stack, members.iter().all(|it| self.is_recreated(&it.service.name)))?;
+            settings.defer_memory_keys(stack, members.iter().all(|it| self.is_recreated(&it.service.name)))?;
             settings.request(Mode::Create)?.check_releases(&stack.managed)?;
             pod_update::announce(self.project, &settings);
             self.pods.push(settings);

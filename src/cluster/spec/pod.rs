@@ -18,7 +18,8 @@ use super::vm::VmSettings;
 impl Container {
     /// Each field with the name of its option.
     pub(crate) fn settings(&mut self) -> Vec<Setting<'_>> {
-        let Container { name: _, image, arguments, restart, after, shares, memory_limit_mib, program } = self;
+        let Container { name: _, image, arguments, restart, after, shares, memory_limit_mib, oom_score_adj, program } =
+            self;
         let mut settings = vec![
             Setting::shown("image", image),
             Setting::hidden("argument", arguments),
@@ -26,6 +27,7 @@ impl Container {
             Setting::shown("after", after),
             Setting::shown("share", shares),
             Setting::shown("mem-limit", memory_limit_mib),
+            Setting::shown("oom-score-adj", oom_score_adj),
         ];
         settings.extend(program.settings());
         settings
@@ -115,6 +117,7 @@ impl Program {
         }
         settings.extend(restart.iter().map(|policy| ("restart", policy.clone())));
         settings.extend(container.memory_limit_mib.map(|mib| ("memory", mib.to_string())));
+        settings.extend(container.oom_score_adj.map(|value| ("oom_score_adj", value.to_string())));
         settings.extend(after.iter().map(|other| ("after", other.clone())));
         settings.extend((self.may_start(container) && self.started.contains(name)).then(|| ("started", "1".into())));
         Ok(settings)

@@ -115,6 +115,8 @@ pub struct Container {
     pub(crate) shares: Vec<Share>,
     /// Beyond this, its processes are the first to be killed when the pod's memory runs out.
     pub(crate) memory_limit_mib: Option<u64>,
+    /// That of its processes.
+    pub(crate) oom_score_adj: Option<i16>,
     /// Without volumes that have a name, and without variables: the pod has those.
     pub(crate) program: Program,
 }

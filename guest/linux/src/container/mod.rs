@@ -17,6 +17,7 @@
 //! | `docker_socket=` | paths that lead to the host's Docker API |
 //! | `stdin=null` | its program's standard input is `/dev/null` |
 //! | `ulimit=RESOURCE:SOFT:HARD`, `sysctl=PATH:VALUE` | the limits of its processes; files in `/proc/sys` |
+//! | `oom_score_adj=` | that of its processes |
 //! | `stop=` | the number of its stop signal |
 
 pub mod settings;
@@ -126,6 +127,9 @@ impl Container {
 
     /// Gives a process its limits.
     pub fn limit(&self, process: &Process) -> Answer<()> {
+        if let Some(value) = self.settings.number("oom_score_adj") {
+            process.oom_adjustment.impose(value);
+        }
         self.settings.all("ulimit").try_for_each(|setting| {
             let [Some(resource), Some(soft), Some(hard)] = fields(&setting).map(parse) else { return Err(EINVAL) };
             process.limits.impose(resource as u32, Limit { soft, hard });

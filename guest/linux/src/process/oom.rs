@@ -25,6 +25,12 @@ impl Adjustment {
         self.value.get()
     }
 
+    /// Sets it as a container engine does.
+    pub fn impose(&self, value: i64) {
+        self.value.set(value);
+        self.minimum.set(value);
+    }
+
     /// Sets it with the running thread's privileges.
     pub fn set(&self, value: i64) -> Answer<()> {
         if !(-SCALE..=SCALE).contains(&value) {

@@ -59,6 +59,7 @@ fn container(project: &Project, member: &Settings, members: &[&Settings]) -> any
         after: after.collect(),
         shares: member.shares.clone().unwrap_or_default(),
         memory_limit_mib: service.memory_bytes.map(|bytes| bytes.div_ceil(1 << 20)),
+        oom_score_adj: service.oom_score_adj,
         program: contained(launch.options.program),
     })
 }
@@ -257,25 +258,41 @@ impl<'a> Settings<'a> {
         Ok(pod)
     }
 
-    /// Leaves the memory limits out of a pod if an agent lacks them, or if its VM would boot only to get them.
-    pub fn defer_memory_limits(&mut self, stack: &Stack<'_>, is_recreated: bool) -> anyhow::Result<()> {
-        let has_limits = |all: &[Container]| all.iter().any(|container| container.memory_limit_mib.is_some());
+    /// Leaves the keys that earlier releases have ignored out of a pod, if an agent lacks them, or if its VM would boot
+    /// only to get them.
+    pub fn defer_memory_keys(&mut self, stack: &Stack<'_>, is_recreated: bool) -> anyhow::Result<()> {
+        let effect = "a service beyond its `mem_limit` can still get another one killed";
+        self.defer(stack, is_recreated, Feature::MEMORY_LIMITS, effect, |it| it.memory_limit_mib.take().is_some())?;
+        let effect = "`oom_score_adj` does not count yet";
+        self.defer(stack, is_recreated, Feature::OOM_SCORES, effect, |it| it.oom_score_adj.take().is_some())
+    }
+
+    /// `unset` removes the key from a container, and returns whether it was set.
+    fn defer(
+        &mut self,
+        stack: &Stack<'_>,
+        is_recreated: bool,
+        feature: Feature,
+        effect: &str,
+        unset: fn(&mut Container) -> bool,
+    ) -> anyhow::Result<()> {
+        let has_key = |all: &[Container]| all.iter().any(|container| unset(&mut container.clone()));
         let (view, Launch { options: Options { program, .. }, memory_mib, .. }) =
             (stack.managed.view()?, &mut self.launch);
         let old = view.vms.get(&self.vm).and_then(|vm| Some(vm.spec.as_ref()?.is.at_next_boot()));
         let has_same_size = old.as_ref().is_some_and(|old| old.memory_mib == *memory_mib);
         let old = old.and_then(|old| old.guest?.program().ok()).unwrap_or_default().containers;
-        if !has_limits(&program.containers) || has_limits(&old) {
+        if !has_key(&program.containers) || has_key(&old) {
             return Ok(());
         }
         let runs_without = has_same_size && old.len() == program.containers.len();
-        let remedy = match features::check_all(&view, &[Feature::MEMORY_LIMITS]) {
+        let remedy = match features::check_all(&view, &[feature]) {
             Err(lack) => lack.to_string(),
             Ok(()) if runs_without && !is_recreated => "lockstep compose up -d --force-recreate".into(),
             Ok(()) => return Ok(()),
         };
-        note!("in `{}`, a service beyond its `mem_limit` can still get another one killed ({remedy})", self.vm);
-        program.containers.iter_mut().for_each(|container| container.memory_limit_mib = None);
+        note!("in `{}`, {effect} ({remedy})", self.vm);
+        program.containers.iter_mut().for_each(|container| _ = unset(container));
         Ok(())
     }
 
