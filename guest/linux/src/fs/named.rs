@@ -17,6 +17,7 @@ use super::disk::Disk;
 use super::volume::{self, System, Volume, errno};
 use super::{Dentry, New, Node, TYPE, mode};
 use crate::errno::{Answer, EIO};
+use crate::sched::Lock;
 use crate::{clock, random};
 
 /// The time between two looks at the sizes. Each look puts a sector into the log.
@@ -36,7 +37,8 @@ static NAMED: Single<Vec<Named>> = Single::new(Vec::new());
 
 /// The sector by which the host tells a volume's size, and hears of its use.
 struct Status {
-    sector: Disk,
+    /// A thread that waits alone may need the buffer of its request, and lets only the holders of locks run.
+    sector: Lock<Disk>,
     /// The largest size so far, in bytes. A host that has just taken over may tell an older one.
     size: u64,
 }
@@ -45,7 +47,7 @@ impl Status {
     /// Reads the size, and returns the use as the host knows it: bytes used and available.
     fn read(&mut self) -> Answer<[u64; 2]> {
         let mut sector = [0; SECTOR];
-        self.sector.read(0, &mut sector).map_err(|_| EIO)?;
+        self.sector.lock().read(0, &mut sector).map_err(|_| EIO)?;
         let field = |at: usize| u64::from_le_bytes(sector[at..at + 8].try_into().expect("8 bytes"));
         self.size = self.size.max(field(SIZE));
         Ok([field(USED), field(AVAILABLE)])
@@ -56,19 +58,20 @@ impl Status {
         for (at, value) in [(USED, used), (AVAILABLE, available)] {
             sector[at..at + 8].copy_from_slice(&value.to_le_bytes());
         }
-        self.sector.write(0, &sector).map_err(|_| EIO)
+        self.sector.lock().write(0, &sector).map_err(|_| EIO)
     }
 }
 
 /// Mounts the volume in this slot of the disk.
 pub fn mount(disk: &Disk, slot: u64, place: &Rc<Dentry>, read_only: bool) -> Answer<()> {
     let part = |at: u64, bytes: u64| disk.part((slot * SLOT_BYTES + at) / SECTOR as u64, bytes / SECTOR as u64);
-    let mut status = Status { sector: part(STATUS, SECTOR as u64), size: 0 };
+    let mut status = Status { sector: Lock::new(part(STATUS, SECTOR as u64)), size: 0 };
     status.read()?;
     if lockstep_ext4::is_blank(&mut part(0, status.size)).map_err(errno)? {
         format(part(0, status.size), &place.node).inspect_err(|_| report!("linux: cannot fill a new volume"))?;
     }
-    let volume = volume::mount(part(0, status.size).with_status(&status.sector), place, read_only)?;
+    let data = part(0, status.size).with_status(&status.sector.lock());
+    let volume = volume::mount(data, place, read_only)?;
     volume.hide_lost_and_found();
     let mut named = Named { volume, status, must_grow: true };
     named.look()?;
