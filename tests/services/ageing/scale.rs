@@ -1,5 +1,6 @@
 //! Compares the counts of some work at one size and at ten times that.
 
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::process::Command;
@@ -37,7 +38,7 @@ fn assert_linear(what: &str, size: u64, work: impl FnMut(u64) -> Counts) {
 /// A guest that runs `scale.c`, and has done the work in its arguments.
 struct Guest {
     process: Process,
-    _directory: TempDir,
+    directory: TempDir,
 }
 
 impl Guest {
@@ -47,11 +48,12 @@ impl Guest {
         support::offline::go_offline();
         let directory = tempfile::tempdir().unwrap();
         let image = support::linux::compiled_image(directory.path(), include_str!("scale.c"));
-        let mut command = lockstep("run --memory 272 --ulimit nofile=20000 -p 7000:7000".split(' '));
+        let mut command = lockstep("run --memory 272 --ulimit nofile=20000 -p 7000:7000 --pcap pcap".split(' '));
+        command.current_dir(&directory);
         if !work.is_empty() {
             let format = "-t ext4 -b 1024 -I 256 -N 300000 disk 1G".split(' ');
             output(Command::new("mke2fs").args(format).current_dir(&directory)).unwrap();
-            command.args(["--disk", "disk"]).current_dir(&directory);
+            command.args(["--disk", "disk"]);
         }
         command.args(["--control", Self::CONTROL, "--root", &image, "--", "/program"]).args(work);
         let process = Process::start("guest", command, None).unwrap();
@@ -61,7 +63,7 @@ impl Guest {
         )
         .unwrap();
         assert!(!process.has_ended(), "{:?}", process.said());
-        Guest { process, _directory: directory }
+        Guest { process, directory }
     }
 
     /// A connection on which the guest has answered.
@@ -76,12 +78,34 @@ impl Guest {
         usage::memory_kib(self.process.pid()).expect("the guest runs")
     }
 
+    /// The packets so far, without keep-alive probes and their answers: each open connection has one in a minute.
+    fn packets(&self) -> u64 {
+        const IP: usize = 14;
+        const TCP: usize = IP + 20;
+        let capture = std::fs::read(self.directory.path().join("pcap")).unwrap();
+        let (mut rest, mut packets, mut probes, mut acknowledged) = (&capture[24..], 0, 0, BTreeMap::new());
+        while let Some((header, after)) = rest.split_first_chunk::<16>()
+            && let Some((frame, after)) = after.split_at_checked(u16::from_le_bytes([header[8], header[9]]).into())
+        {
+            (rest, packets) = (after, packets + 1);
+            if frame[IP - 2..IP] == [8, 0] && frame[IP + 9] == 6 {
+                let word = |at: usize| u32::from_be_bytes(*frame[at..].first_chunk().unwrap());
+                let [ports, sequence, next] = [TCP, TCP + 4, TCP + 8].map(word);
+                acknowledged.insert(ports.rotate_left(16), next);
+                // A probe has no data, and the number of a byte that has arrived.
+                let is_empty = word(IP) & 0xffff == 20 + 4 * (word(TCP + 12) >> 28);
+                probes += u64::from(is_empty && acknowledged.get(&ports) == Some(&sequence.wrapping_add(1)));
+            }
+        }
+        println!("{packets} packets, of which {probes} are probes");
+        packets - 2 * probes
+    }
+
     fn counts(&self) -> Counts {
         std::thread::sleep(lockstep::testbed::pair::SETTLE);
         let status = support::console::status(Self::CONTROL, None).expect("a status");
         println!("{} ms of processor time", status.usage.unwrap().cpu_ns / 1_000_000);
         let mut counts = vec![("exits", status.instant_exits), ("safepoints", status.instant_polls)];
-        // Packets would measure time: each open connection is probed every minute.
         if let Some(disk) = status.disk {
             counts.extend([("bytes read", disk.read_bytes), ("bytes written", disk.written_bytes)]);
         }
@@ -125,7 +149,7 @@ fn ten_times_the_connections() {
         let guest = Guest::start(&[]);
         let before = guest.host_kib();
         let _open = Vec::from_iter((0..count).map(|_| guest.connect()));
-        [guest.counts(), vec![("KiB of the host", guest.host_kib() - before)]].concat()
+        [guest.counts(), vec![("packets", guest.packets()), ("KiB of the host", guest.host_kib() - before)]].concat()
     });
 }
 
