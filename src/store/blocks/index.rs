@@ -95,17 +95,13 @@ pub struct Index {
 }
 
 impl Index {
-    /// Opens the database, or creates an empty one.
+    /// Opens and checks the database, or creates an empty one.
     pub fn open(medium: Arc<dyn Medium>, cache_bytes: usize) -> Result<Self, StoreError> {
-        let db = Database::builder().set_cache_size(cache_bytes).create_with_backend(Shared(medium)).map_err(index)?;
-        Ok(Index { db })
-    }
-
-    /// Checks the checksums of all pages. `redb` does not when it reads them, so a damaged map could hide blocks.
-    pub fn verified(mut self) -> Result<Self, StoreError> {
-        // A repair only rebuilds the list of free pages: after a commit in two phases, it never goes back to an older one.
-        self.db.check_integrity().map_err(index)?;
-        Ok(self)
+        let mut builder = Database::builder();
+        // `redb` checks no checksums when it reads pages, so a damaged map could hide blocks. The check also rebuilds the
+        // list of free pages. After a commit in two phases, it never goes back to an older one.
+        builder.set_cache_size(cache_bytes).set_check_integrity_on_open(true);
+        Ok(Index { db: builder.create_with_backend(Shared(medium)).map_err(index)? })
     }
 
     /// Writes the facts of a new store.
@@ -148,8 +144,8 @@ impl Index {
     pub fn write(&self, checkpoint: Checkpoint) -> Result<Checkpointed, StoreError> {
         let Checkpoint { mut about, changed, snapshots, layer } = checkpoint;
         let mut transaction = self.db.begin_write().map_err(index)?;
-        // The next start need not read the whole database, even after a crash.
-        transaction.set_quick_repair(true);
+        // No quick repair: it would write a bit map of all pages with each checkpoint, which `open` does not read.
+        transaction.set_two_phase_commit(true);
         let mut freed = Vec::new();
         {
             let mut volumes = transaction.open_table(VOLUMES).map_err(index)?;

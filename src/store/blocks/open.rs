@@ -56,7 +56,7 @@ impl Store {
         index.drop_cache().map_err(io("flush the store's database"))?;
         File::open(directory).and_then(|file| file.sync_all()).map_err(io("sync the store's directory"))?;
         // `redb` panics at some kinds of damage.
-        let open = AssertUnwindSafe(|| Self::open_with(Arc::new(blocks), Arc::new(index), options, Index::verified));
+        let open = AssertUnwindSafe(|| Self::open_on(Arc::new(blocks), Arc::new(index), options));
         catch_unwind(open).unwrap_or(Err(StoreError::Damaged("the store's database")))
     }
 
@@ -71,20 +71,11 @@ impl Store {
         index_file: Arc<dyn Medium>,
         options: Options,
     ) -> Result<Arc<Self>, StoreError> {
-        Self::open_with(blocks, index_file, options, Ok)
-    }
-
-    fn open_with(
-        blocks: Arc<dyn Medium>,
-        index_file: Arc<dyn Medium>,
-        options: Options,
-        check: fn(Index) -> Result<Index, StoreError>,
-    ) -> Result<Arc<Self>, StoreError> {
         let header = read_header(&*blocks)?;
         let length = |blocks: &dyn Medium| blocks.len().map_err(io("find the size of the file of blocks"));
         // Whoever opens the database may change it. If the disk is full, the reserve is there from earlier.
         reserve(&*index_file, 1, &options)?;
-        let index = check(Index::open(index_file.clone(), options.cache_bytes)?)?;
+        let index = Index::open(index_file.clone(), options.cache_bytes)?;
         let contents = match index.load(length(&*blocks)? / BLOCK_BYTES)? {
             Some(contents) => contents,
             None if header.is_some() => return Err(StoreError::Damaged("the store's database")),
