@@ -42,6 +42,7 @@ declare! {
         PODS = "pod", "services that share a VM";
         ANY_CPU = "any-cpu", "pairs of different processors";
         REBOOT_ALONE = "reboot-alone", "a reboot without a backup";
+        CLUSTER_SHUTDOWN = "cluster-shutdown", "the end of VMs before the majority powers off";
     }
     OF_REPLICAS {
         NEW_CHECKPOINTS = "new-checkpoints", "checkpoints on demand";
@@ -51,6 +52,7 @@ declare! {
         SNAPSHOT_INCREMENTS = "snapshot-increments", "increments of snapshots";
         RESERVATIONS = "reservations", "early writes to volumes";
         PORTABLE_GUESTS = "portable-guests", "guests that run on any processor";
+        START_FROM_ONE_COPY = "start-from-one-copy", "the start of a volume from one copy";
     }
 }
 

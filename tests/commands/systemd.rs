@@ -104,19 +104,33 @@ fn two_hosts_and_a_witness_shut_down_one_by_one_or_together() {
 }
 
 #[test]
-fn the_last_of_three_hosts_saves_the_vm_that_the_others_have_left() {
+fn vms_return_without_the_last_of_three_hosts_that_were_shut_down_in_turn() {
     let computers = &cluster("");
     protect(computers, "plain", "--primary a --backup b --log-quorum none --restart always");
     protect(computers, "logged", "--primary a --backup b");
     HOSTS.iter().for_each(|host| computers.shut_down(&[host]));
     HOSTS[..2].iter().for_each(|host| drop(computers.run(host, "true")));
-    // Without a quorum of its log, this VM wrote nothing on the last host. The other one did.
     tells(computers, "logged", "boot");
     computers.run("a", "lockstep exec logged -- sh -c 'echo >/data/probe; sync'");
-    computers.prints("a", "lockstep cluster status", "c: start it: it has the newest data of volume plain");
-    computers.refuses("a", "lockstep cluster remove c", "lockstep cluster recover --accept-incomplete plain");
-    boot_all(computers);
     tells(computers, "plain", "boot saved boot");
+}
+
+#[test]
+fn without_the_witness_a_vm_outlives_a_reboot_and_needs_only_a_current_copy() {
+    let computers = &cluster("--witness");
+    protect(computers, "db", "--primary a --backup b --restart always");
+    computers.shut_down(&["c"]);
+    computers.reboot("a");
+    tells(computers, "db", "boot");
+    computers.prints("a", "lockstep volume status db", "2 of 2 copies");
+    ["a", "b"].iter().for_each(|host| computers.shut_down(&[host]));
+    ["a", "c"].iter().for_each(|host| drop(computers.run(host, "true")));
+    tells(computers, "db", "boot saved boot");
+
+    // That boot has left the other copy behind.
+    computers.shut_down(&["a"]);
+    computers.prints("b", "lockstep cluster status", "a: start it: it has the newest data of volume db");
+    computers.refuses("b", "lockstep cluster remove a", "lockstep cluster recover --accept-incomplete db");
 }
 
 #[test]

@@ -33,6 +33,7 @@ use super::presence::Presence;
 use super::process_table::{ProcessTable, ProcessTableError};
 use super::reconciler::{Action, What, host_record, reconcile};
 use super::routes::Routes;
+use super::shutdown::majority::{self, Minority};
 use super::shutdown::{self, OwnNode, Shutdown, Stage};
 use super::{ingress, plug};
 use crate::files::space::AgentSpace;
@@ -231,6 +232,7 @@ pub(super) struct Agent {
     pub(super) started_alone: BTreeMap<String, u32>,
     /// `None`: the host does not shut down.
     stage: Option<Stage>,
+    minority: Minority,
 }
 
 /// The result of a request to a replica: its answer, or an error.
@@ -277,6 +279,7 @@ impl Agent {
             absent_hosts: Vec::new(),
             started_alone: BTreeMap::new(),
             stage: None,
+            minority: Minority::default(),
         }
     }
 
@@ -301,11 +304,23 @@ impl Agent {
     async fn shut_down(&mut self, ended: &mut Ends) -> Result<Option<Shutdown>, AgentError> {
         note!("this host shuts down: its VMs move or end first");
         self.stage = Some(Stage::Vms);
-        self.update_record(&self.last_view.clone());
+        let before = self.last_view.clone();
+        self.update_record(&before);
         let begun = Shutdown::begin(self.me().into(), self.views.clone());
         let Some(shutdown) = self.work_during(ended, begun).await? else { return Ok(None) };
+        let ends_majority = self.settings.arbiter.is_own_cluster()
+            && self.work_during(ended, shutdown.ends_majority(&before)).await? == Some(true);
+        if ends_majority {
+            note!(
+                "the arbiters lose their majority with this host: VMs with volumes and without a log end on all hosts"
+            );
+            self.settings.host.labels.insert(majority::LABEL.into(), "yes".into());
+        }
         self.work_during(ended, shutdown.move_vms(self.last_view.clone())).await?;
         self.work_during(ended, shutdown::end_replicas(self.processes.replicas())).await?;
+        if ends_majority {
+            self.work_during(ended, shutdown.await_affected_vms()).await?;
+        }
         self.stage = Some(Stage::Storage);
         let node = OwnNode { address: self.settings.at(STORE_PORT), is_member: self.settings.arbiter.is_own_cluster() };
         let data = self.settings.data.clone();
@@ -620,8 +635,11 @@ impl Agent {
     }
 
     async fn act(&mut self, view: &View) {
-        let (actions, leaving) = reconcile(view, self.me(), &self.processes.here(), &self.times);
+        let (mut actions, leaving) = reconcile(view, self.me(), &self.processes.here(), &self.times);
         self.times.look_at_leaving(leaving);
+        if self.stage.is_none() {
+            self.minority.follow(Instant::now(), view, &self.settings.host.name, &mut actions);
+        }
         for Action { vm, version, what } in actions {
             match what {
                 What::Leave { control } => {

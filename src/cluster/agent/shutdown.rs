@@ -8,9 +8,11 @@
 //!
 //! So hosts that shut down together keep their nodes and arbiters for each other's VMs. And the hosts that stay have no
 //! more need of this one's arbiter, which may be the last one of a majority. The node ends after that arbiter, so
-//! that it loses no place in a chain that it would keep in a power cut.
+//! that it loses no place in a chain that it would keep in a power cut. For the same reason, some VMs end on
+//! all hosts when the [majority] powers off.
 
 mod chains;
+pub(super) mod majority;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -33,7 +35,7 @@ use super::replica_signals::MAX_GRACE;
 use crate::local_system::process::Process;
 use crate::records::{Host, Replica};
 use crate::scheduling::filter::{Fitting, Wanted};
-use crate::scheduling::times::Times;
+use crate::scheduling::times::{Times, is_somewhere};
 use crate::state::watcher::ViewResult;
 use crate::state::{Condition, View, Vm};
 
@@ -46,6 +48,8 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the last writes of a process may take, and how long a chain may take to remove a node.
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the agents may take to allow the next boot of a VM that has ended.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The sum of all that a host may wait for.
 const HOST_TIMEOUT: Duration = Duration::from_secs(520);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -71,6 +75,10 @@ impl Stage {
     }
 }
 
+fn agents(view: &View) -> impl Iterator<Item = &Host> {
+    view.hosts.values().filter_map(|host| host.record.as_ref())
+}
+
 /// What a VM needs next.
 #[derive(Debug, PartialEq)]
 enum Step<'a> {
@@ -82,7 +90,8 @@ enum Step<'a> {
 
 /// The next step for the VM `name`, if `own` is its replica on the host `me`.
 fn next_step<'a>(view: &View, (name, vm): (&str, &Vm), me: &str, own: Option<&'a Replica>) -> Step<'a> {
-    let stays = |host: &String| view.hosts.get(host).and_then(|it| it.record.as_ref()).and_then(Stage::of).is_none();
+    let may_move = !(majority::is_announced(view) && majority::is_affected(vm));
+    let stays = |host: &String| may_move && view.agent(host).and_then(Stage::of).is_none();
     let Some(runner) = vm.runner() else {
         // A replica may be asking the arbiters. A guest that has not started has nothing to save.
         let has_started = vm.sides.iter().any(|it| it.generation > 0 && it.peer.is_some() && !it.process.is_gone());
@@ -103,7 +112,7 @@ fn next_step<'a>(view: &View, (name, vm): (&str, &Vm), me: &str, own: Option<&'a
     let fits =
         |spec| Fitting { view, times: &Times::default() }.choose(&Wanted { vm: name, spec, other: Some(me) }, None);
     match &vm.spec {
-        Some(spec) if spec.is.backups > 0 && fits(&spec.is).is_ok() => Step::Wait,
+        Some(spec) if may_move && spec.is.backups > 0 && fits(&spec.is).is_ok() => Step::Wait,
         _ => Step::Done,
     }
 }
@@ -169,6 +178,30 @@ impl Shutdown {
     /// Waits until no other host shuts down.
     pub async fn await_others(&self) {
         self.await_none(|stage| stage.is_some()).await;
+    }
+
+    /// Whether the [majority] powers off with this host. `before`: the view when its shutdown began.
+    pub(super) async fn ends_majority(&self, before: &View) -> bool {
+        let Some(view) = self.view().await else { return false };
+        majority::ends_with(&self.me, before, &view).await
+    }
+
+    /// Waits until the VMs that end with the majority have done so. Those with a restart policy are then allowed to boot,
+    /// so that they need not wait for their last hosts.
+    pub(super) async fn await_affected_vms(&self) {
+        self.await_no_affected(MAX_GRACE + STORAGE_TIMEOUT, is_somewhere).await;
+        let restarts = |vm: &Vm| vm.spec.as_ref().is_some_and(|spec| spec.is.restarts());
+        self.await_no_affected(VERDICT_TIMEOUT, |vm| restarts(vm) && !vm.has_ended() && !vm.is_to_boot()).await;
+    }
+
+    async fn await_no_affected(&self, limit: Duration, counts: impl Fn(&Vm) -> bool) {
+        let began = Instant::now();
+        while let Some(view) = self.view().await
+            && view.vms.values().any(|vm| majority::is_affected(vm) && counts(vm))
+            && began.elapsed() < limit
+        {
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Moves the VMs away, as far as they can move. `last`: the view from before the arbiters may have fallen silent.

@@ -24,17 +24,27 @@ pub(crate) fn has_systemd() -> bool {
     Path::new("/run/systemd/system").is_dir()
 }
 
+async fn systemctl(command: &str) -> Option<String> {
+    let asked = Command::new("systemctl").arg(command).stdin(Stdio::null()).kill_on_drop(true).output();
+    String::from_utf8(timeout(SYSTEMCTL_TIMEOUT, asked).await.ok()?.ok()?.stdout).ok()
+}
+
 /// Whether systemd is shutting this host down. If so, this process gets the time for that.
 pub(crate) async fn has_begun() -> bool {
     if !has_systemd() {
         return false;
     }
-    let asked = Command::new("systemctl").arg("is-system-running").stdin(Stdio::null()).kill_on_drop(true).output();
-    let is_stopping = matches!(timeout(SYSTEMCTL_TIMEOUT, asked).await, Ok(Ok(it)) if it.stdout == b"stopping\n");
+    let is_stopping = systemctl("is-system-running").await.is_some_and(|state| state == "stopping\n");
     if is_stopping {
         expect_shutdown();
     }
     is_stopping
+}
+
+/// Whether this host stays off after the shutdown that has begun.
+pub(crate) async fn is_power_off() -> bool {
+    let is_reboot = |unit: &str| matches!(unit, "reboot.target" | "soft-reboot.target" | "kexec.target");
+    systemctl("list-jobs").await.is_some_and(|jobs| !jobs.is_empty() && !jobs.split_whitespace().any(is_reboot))
 }
 
 /// The lock of the agent with this directory.

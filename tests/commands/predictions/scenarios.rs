@@ -28,7 +28,7 @@ impl Run<'_> {
     fn shut_down_in_turn(&mut self, first: usize) {
         let order = [0, 1, 2].map(|step| (first + step) % HOSTS.len());
         order.iter().for_each(|&host| self.force(Kind::Shutdown, host));
-        // Without a log, the VM has run on the last host.
+        // While the witness was up, the VM has written on one host alone.
         let needed = if self.shape == Shape::Witness { [0, 1] } else { [order[0], order[1]] };
         needed.iter().for_each(|&host| self.faults.repair(Fault { kind: Kind::Crash, host }));
     }

@@ -14,8 +14,7 @@ use lockstep_store::link;
 use lockstep_store::wire::NodeState;
 use tokio::time::timeout;
 
-use super::Stage;
-use crate::records::Host;
+use super::{Stage, agents};
 use crate::state::View;
 
 /// How long a storage node may take to tell its state.
@@ -67,10 +66,6 @@ async fn state_of(number: NodeId, node: &NodeRecord) -> Option<(NodeId, NodeStat
     Some((number, timeout(STATE_TIMEOUT, link::state_of(node)).await.ok()??))
 }
 
-fn agents(view: &View) -> impl Iterator<Item = &Host> {
-    view.hosts.values().filter_map(|host| host.record.as_ref())
-}
-
 /// Whether a VM can write to this volume when only the `staying` nodes are left.
 fn goes_on(view: &View, catalogue: &Catalogue, volume: &VolumeRecord, staying: &BTreeSet<NodeId>) -> bool {
     let Some(owner) = volume.owner.as_ref().filter(|owner| owner.is_live) else { return false };
@@ -95,7 +90,7 @@ mod tests {
     use lockstep_store::machine_log::configuration::{Configuration, Member, Replicas};
 
     use super::*;
-    use crate::records::Replica;
+    use crate::records::{Host, Replica};
     use crate::spec::{Log, Spec};
     use crate::state::{HostView, Versioned, Vm};
 
