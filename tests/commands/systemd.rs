@@ -118,6 +118,8 @@ fn vms_return_without_the_last_of_three_hosts_that_were_shut_down_in_turn() {
 #[test]
 fn without_the_witness_a_vm_outlives_a_reboot_and_needs_only_a_current_copy() {
     let computers = &cluster("--witness");
+    computers.run("b", "systemctl set-environment LOCKSTEP_CPU_MODEL=2; systemctl restart lockstep-cluster");
+    computers.prints("a", IS_HEALTHY, "");
     protect(computers, "db", "--primary a --backup b --restart always");
     computers.shut_down(&["c"]);
     computers.reboot("a");
@@ -126,6 +128,8 @@ fn without_the_witness_a_vm_outlives_a_reboot_and_needs_only_a_current_copy() {
     ["a", "b"].iter().for_each(|host| computers.shut_down(&[host]));
     ["a", "c"].iter().for_each(|host| drop(computers.run(host, "true")));
     tells(computers, "db", "boot saved boot");
+    // This agent has never seen the other host, but the guest is ready for its processor.
+    assert!(computers.run("a", "pgrep --list-full --exact lockstep").contains("--mixed-hosts"));
 
     // That boot has left the other copy behind.
     computers.shut_down(&["a"]);

@@ -16,6 +16,7 @@
 //!
 //! | module | what is in it |
 //! | --- | --- |
+//! | `absent_hosts` | remembers what the hosts that are down can run |
 //! | `disk` | probes this host's disk |
 //! | [`reconciler`] | which processes to start or stop on this host |
 //! | [`plug`] | TAP devices, the uplink |
@@ -34,6 +35,7 @@
     reason = "the daemon reads the clock; the decisions get their time as a parameter"
 )]
 
+mod absent_hosts;
 mod disk;
 mod housekeeping;
 mod images;

@@ -7,7 +7,6 @@ use lockstep_hypervisor::control::request;
 use lockstep_store::catalogue::Known;
 use lockstep_store::link;
 use lockstep_transport::features::Feature;
-use lockstep_transport::roster;
 use tokio::time::timeout;
 
 use super::reconciler::Origin;
@@ -26,28 +25,10 @@ impl Agent {
         view.hosts.get(self.me()).and_then(|host| host.record.as_ref()).unwrap_or(&self.settings.host)
     }
 
-    /// Keeps the records of the roster's hosts that the `last` view had, and the next one lacks.
-    pub(super) fn note_absent_hosts(&mut self, last: &View, next: &View) {
-        let is_absent = |host: &str| next.agent(host).is_none();
-        let gone = last.hosts.values().filter_map(|host| host.record.as_ref()).filter(|it| is_absent(&it.name));
-        self.absent_hosts.extend(gone.cloned());
-        let is_member = |host: &str| roster::known().is_some_and(|roster| roster.members.contains_key(host));
-        self.absent_hosts.retain(|host| is_absent(&host.name) && is_member(&host.name));
-    }
-
-    /// The view as if those were back. A guest that boots meanwhile must not get instructions which they lack.
-    pub(super) fn with_absent_hosts(&self, view: &View) -> View {
-        let mut view = view.clone();
-        for host in &self.absent_hosts {
-            view.hosts.entry(host.name.clone()).or_default().record = Some(host.clone());
-        }
-        view
-    }
-
     /// Whether an unequal host may run the VM later, or may have written the log that this one restores.
     pub(super) fn may_meet_other_cpu(&self, view: &View, vm: &str, spec: &Spec, origin: &Origin) -> bool {
         let host = self.own_record(view);
-        // The processor of a host that is down is not known.
+        // No agent has recorded the processor of such a host.
         let is_any_down = || {
             let up = view.hosts.values().filter(|it| it.record.is_some()).count();
             self.roster_host_count().is_some_and(|all| all > up)

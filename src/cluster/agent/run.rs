@@ -35,7 +35,7 @@ use super::reconciler::{Action, What, host_record, reconcile};
 use super::routes::Routes;
 use super::shutdown::majority::{self, Minority};
 use super::shutdown::{self, OwnNode, Shutdown, Stage};
-use super::{ingress, plug};
+use super::{absent_hosts, ingress, plug};
 use crate::files::space::AgentSpace;
 use crate::local_system::shutdown::has_begun;
 use crate::records::paths::Paths;
@@ -226,8 +226,6 @@ pub(super) struct Agent {
     alone: bool,
     /// The last view that the arbiters have given.
     last_view: Arc<View>,
-    /// The last records of the hosts that are down.
-    pub(super) absent_hosts: Vec<Host>,
     /// The IDs of the processes that were told not to wait for a backup, by VM.
     pub(super) started_alone: BTreeMap<String, u32>,
     /// `None`: the host does not shut down.
@@ -251,6 +249,9 @@ impl Agent {
         space: AgentSpace,
     ) -> Self {
         let views = following.views();
+        if settings.arbiter.is_own_cluster() {
+            task::spawn(absent_hosts::keep(sessions.clone(), following.views()));
+        }
         let (record, _) = watch::channel(settings.host.clone());
         Agent {
             writer: Writer::new(sessions.clone()),
@@ -276,7 +277,6 @@ impl Agent {
             printed: BTreeMap::new(),
             alone: false,
             last_view: Arc::default(),
-            absent_hosts: Vec::new(),
             started_alone: BTreeMap::new(),
             stage: None,
             minority: Minority::default(),
@@ -429,8 +429,7 @@ impl Agent {
             return;
         }
         let view = without_ended_replicas(view, self.me());
-        let last = std::mem::replace(&mut self.last_view, view.clone());
-        self.note_absent_hosts(&last, &view);
+        self.last_view = view.clone();
         for (vm, id) in view.vms.iter().filter_map(|(name, vm)| Some((name, vm.spec.as_ref()?.is.id?))) {
             if let Err(error) = self.processes.identify(vm, id) {
                 note!("cannot delete the files of an earlier VM `{vm}`: {error}");

@@ -5,11 +5,11 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use lockstep_transport::roster::{self, Kind};
 
-use super::plug;
 use super::process_table::Order;
 use super::reconciler::{Origin, waits_in_vain};
 use super::replica_signals::START_ALONE;
 use super::run::Agent;
+use super::{absent_hosts, plug};
 use crate::files::Directory;
 use crate::launch_settings::{Handover, Start};
 use crate::local_system::supervisor::is_own_program_installed;
@@ -67,6 +67,8 @@ impl Agent {
         spec: &Spec,
         view: &View,
     ) -> anyhow::Result<(Order, Option<Vec<u8>>)> {
+        // Hosts that are down may run the guest later.
+        let view = &absent_hosts::added_to(view, &self.sessions).await;
         let link = spec.routed_address().map(LinkKind::Routed).or(spec.net.as_ref().map(Card::link));
         let tap = matches!(link, Some(LinkKind::Bridge | LinkKind::Routed(_))).then(|| plug::device_of(self.me(), vm));
         match (&tap, link, &self.settings.bridge) {
@@ -111,7 +113,7 @@ impl Agent {
                 {
                     add(&["--any-cpu"]);
                 }
-                Start::Boot { shared: boot_cpu(&self.with_absent_hosts(view), vm, spec, host) }
+                Start::Boot { shared: boot_cpu(view, vm, spec, host) }
             }
             Origin::Primary { .. } => Start::Backup,
             Origin::Log { .. } => {

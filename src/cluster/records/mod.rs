@@ -10,6 +10,7 @@
 //! ROOT/stop-timeouts           the time that each VM gets when its host shuts down (the same)
 //! ROOT/directories             whose directory each of Compose's volumes keeps (the same)
 //! ROOT/listings                what the Docker API shows of Compose's services (the same)
+//! ROOT/known-hosts             the processor, release and labels that each member's agent had last (the same)
 //! ROOT/hosts/HOST              a host whose agent runs (ephemeral; a JSON record)
 //! ROOT/reservations/HOST       changes with every placement on a host, so that two agents cannot place there at once
 //!                              without noticing (persistent)
