@@ -156,6 +156,7 @@ fn what_ran_before_an_operator_has_booted_its_vm_runs_afterwards() {
             "db: volumes: [v:/v], restart: always, healthcheck: {test: 'true', interval: 2s}",
             "job: volumes: [v:/v], command: 'true'",
             "web: volumes: [v:/v], depends_on: {db: {condition: service_healthy}}",
+            "worker: restart: always",
         ],
     );
     user.gets("compose up -d");
@@ -164,7 +165,15 @@ fn what_ran_before_an_operator_has_booted_its_vm_runs_afterwards() {
     for command in ["restart", "update --memory 900"] {
         user.gets(&format!("{command} shop-db --grace 0 --arbiter zk://{ip}:27710"));
         assert_eq!(services(user)[0]["Health"], "healthy", "{command}");
-        assert_eq!(states(user), ["running", "created", "running"], "{command}");
+        assert_eq!(states(user)[..3], ["running", "created", "running"], "{command}");
+    }
+    // Another VM keeps this machine's cluster up.
+    for stop in ["compose stop -t 0 db job web".into(), format!("stop shop-db --grace 0 --arbiter zk://{ip}:27710")] {
+        user.gets("compose start job");
+        eventually("the job's end", || (states(user)[1] == "exited").then_some(()));
+        user.gets(&stop);
+        user.gets(&format!("start shop-db --arbiter zk://{ip}:27710"));
+        assert_eq!(states(user)[..3], ["running", "created", "running"], "{stop}");
     }
 }
 

@@ -17,10 +17,9 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
 use super::{Stack, settings};
-use crate::operations::orders::{Managed, STARTED_AFTER};
-use crate::spec::Spec;
+use crate::operations::orders::STARTED_AFTER;
+use crate::operations::services;
 use crate::spec::program::Container;
-use crate::state::writer::Written;
 use crate::state::{Vm, consoles, safe_mode};
 
 /// How long a guest may take to answer. It may be paused.
@@ -64,23 +63,6 @@ pub(super) fn find(mut all: Vec<Status>, vm: &str, service: &str) -> anyhow::Res
     found.with_context(|| format!("`{vm}` gets `{service}` at its next boot: lockstep compose up -d"))
 }
 
-/// Changes which containers start at a boot, for all guests of the record alike.
-pub(super) fn marked(mut spec: Spec, change: impl Fn(&mut Vec<String>)) -> Spec {
-    let mut changed = None;
-    for guest in spec.guests_mut() {
-        let Some(mut options) = guest.parsed_options().ok().filter(|it| !it.program.containers.is_empty()) else {
-            continue;
-        };
-        let program = &mut options.program;
-        change(&mut program.started);
-        program.started.sort();
-        program.started.dedup();
-        program.started.clone_from(changed.get_or_insert_with(|| program.started.clone()));
-        guest.options = options.words();
-    }
-    spec
-}
-
 impl Stack<'_> {
     /// Waits until no other service of this command boots or stops the pod.
     pub(super) async fn turn(&self, vm: &str) -> OwnedMutexGuard<()> {
@@ -116,19 +98,9 @@ impl Stack<'_> {
         find(self.statuses(vm).await?, vm, service)
     }
 
-    /// Changes which containers start at a boot. That means nothing to a guest that runs, so it waits for no boot.
+    /// Changes which containers start at a boot.
     pub(super) async fn mark(&self, vm: &str, change: impl Fn(&mut Vec<String>)) -> anyhow::Result<()> {
-        let write = async |managed: &Managed| {
-            let old = managed.specified(vm)?.0;
-            let spec = marked(old.is.clone(), &change);
-            if spec == old.is {
-                return Ok(Written::Done);
-            }
-            Ok(managed.writer.specify(vm, (&spec, Some(old.version)), None).await?)
-        };
-        self.managed.renewed().await?;
-        self.managed.write(write).await?;
-        self.managed.renewed().await
+        services::mark(&self.managed, vm, change).await
     }
 
     /// Lets a pod run. If it has to boot, no container starts by itself. The caller must have its [turn](Self::turn).

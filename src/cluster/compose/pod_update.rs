@@ -6,11 +6,11 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use lockstep_compose::{Group, Project};
 
-use super::pod::marked;
 use super::settings::Settings;
 use super::start::awaited;
 use super::{Stack, group_of};
 use crate::operations::protect::Mode;
+use crate::operations::services::marked;
 use crate::operations::update::{go_back, update};
 use crate::spec::Spec;
 

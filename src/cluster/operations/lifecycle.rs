@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::orders::{Managed, Until};
 use super::protect::{Change, Mode, Request};
-use super::services::Interrupted;
+use super::services::{Interrupted, unmark_finished};
 use super::update::stop_quietly;
 use crate::records::table::stop_timeouts;
 use crate::spec::Spec;
@@ -56,7 +56,8 @@ pub(crate) async fn await_verdict(managed: &Managed, name: &str) -> anyhow::Resu
 /// Boots a VM that has ended, and waits until it runs as specified.
 pub async fn start(managed: &Managed, name: &str) -> anyhow::Result<ExitCode> {
     let before = order_start(managed, name).await?;
-    let services = if before.runner().is_none() { Interrupted::of(&before).await } else { Interrupted::default() };
+    let boots = before.has_ended() || before.is_to_boot();
+    let services = if boots { Interrupted::of(&before).await } else { Interrupted::default() };
     services.resume(managed, name, managed.wait(name, &before, Until::AsSpecified).await?).await
 }
 
@@ -78,6 +79,7 @@ pub(crate) async fn order_start(managed: &Managed, name: &str) -> anyhow::Result
 /// Stops a VM, whose program has `grace` to end, and starts it again.
 pub async fn restart(managed: &mut Managed, name: &str, grace: Duration) -> anyhow::Result<ExitCode> {
     let services = Interrupted::of(&bootable(managed, name)?).await;
+    unmark_finished(managed, name, None).await?;
     super::unsaved::warn(managed, name, "", name).await;
     match stop_quietly(managed, name, grace).await? {
         ExitCode::SUCCESS => {

@@ -20,7 +20,7 @@ pub mod logs;
 pub mod networks;
 pub mod orders;
 pub mod protect;
-mod services;
+pub(crate) mod services;
 pub mod stop;
 pub(crate) mod unsaved;
 pub mod update;

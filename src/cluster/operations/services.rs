@@ -12,13 +12,18 @@ use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::output::print;
 use lockstep_hypervisor::output::wait::Wait;
 use lockstep_hypervisor::process::signalled;
+use lockstep_hypervisor::status::services::ServiceStatus;
 use tokio::time::sleep;
 
 use super::orders::Managed;
-use crate::spec::program::Container;
+use crate::spec::Spec;
+use crate::spec::program::{Container, Program};
+use crate::state::writer::Written;
 use crate::state::{Vm, consoles};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+/// A VM that does not answer must still be stopped.
+const TIMEOUT_BEFORE_STOP: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Whether a container is still on its way to a condition. This is the kernel's rule at a boot.
@@ -36,23 +41,82 @@ async fn order(managed: &Managed, vm: &str, verb: &str, container: &str) -> anyh
     answer.lines().map(Status::parse).collect::<Option<_>>().context("its answer is not valid")
 }
 
+/// Changes which containers start at a boot, for all guests of the record alike.
+pub(crate) fn marked(mut spec: Spec, change: impl Fn(&mut Vec<String>)) -> Spec {
+    let mut changed = None;
+    for guest in spec.guests_mut() {
+        let Some(mut options) = guest.parsed_options().ok().filter(|it| !it.program.containers.is_empty()) else {
+            continue;
+        };
+        let program = &mut options.program;
+        change(&mut program.started);
+        program.started.sort();
+        program.started.dedup();
+        program.started.clone_from(changed.get_or_insert_with(|| program.started.clone()));
+        guest.options = options.words();
+    }
+    spec
+}
+
+/// Writes such a change. It means nothing to a guest that runs, so it waits for no boot.
+pub(crate) async fn mark(managed: &Managed, vm: &str, change: impl Fn(&mut Vec<String>)) -> anyhow::Result<()> {
+    let write = async |managed: &Managed| {
+        let old = managed.specified(vm)?.0;
+        let spec = marked(old.is.clone(), &change);
+        if spec == old.is {
+            return Ok(Written::Done);
+        }
+        Ok(managed.writer.specify(vm, (&spec, Some(old.version)), None).await?)
+    };
+    managed.renewed().await?;
+    managed.write(write).await?;
+    managed.renewed().await
+}
+
+fn program(vm: &Vm) -> Program {
+    vm.spec.as_ref().and_then(|spec| spec.is.guest.as_ref()?.program().ok()).unwrap_or_default()
+}
+
+/// The states of the services that a boot skips. Empty if the VM is down or does not say.
+async fn ask(vm: &Vm, timeout: Duration) -> Vec<ServiceStatus> {
+    let skipped = Vec::from_iter(program(vm).skipped_at_boot().map(|container| container.name.clone()));
+    let Some(runner) = vm.runner().filter(|_| !skipped.is_empty()) else { return Vec::new() };
+    let all = request::details(&runner.control, timeout).await.map(|(_, details)| details.services);
+    all.unwrap_or_default().into_iter().filter(|service| skipped.contains(&service.name)).collect()
+}
+
+/// Before a VM stops: takes the services that have done their job, or `only` this one, off those to start again.
+pub(crate) async fn unmark_finished(managed: &Managed, vm: &str, only: Option<&str>) -> anyhow::Result<()> {
+    let state = managed.view()?.vms.get(vm).cloned().unwrap_or_default();
+    let mut finished = ask(&state, TIMEOUT_BEFORE_STOP).await;
+    finished.retain(|it| it.end.is_some() && !it.has_crashed && only.is_none_or(|only| only == it.name));
+    if finished.is_empty() {
+        return Ok(());
+    }
+    mark(managed, vm, |started| started.retain(|name| finished.iter().all(|it| it.name != *name))).await
+}
+
 /// The services that need an order to start after the next boot.
 #[derive(Default)]
 pub(super) struct Interrupted(Vec<Container>);
 
 impl Interrupted {
-    /// Those that run now. If the VM is down or does not say, those that were not stopped, except jobs.
+    /// Those that run now, or ran when the VM was stopped. If it does not say, those for whose end no other one waits.
     pub async fn of(vm: &Vm) -> Self {
-        let program = vm.spec.as_ref().and_then(|spec| spec.is.guest.as_ref()?.program().ok()).unwrap_or_default();
+        let (program, shown) = (program(vm), ask(vm, ANSWER_TIMEOUT).await);
         let mut skipped = Vec::from_iter(program.skipped_at_boot().cloned());
-        let details = match vm.runner().filter(|_| !skipped.is_empty()) {
-            Some(runner) => request::details(&runner.control, ANSWER_TIMEOUT).await.ok(),
-            None => None,
-        };
-        let shown = details.map(|(_, details)| details.services).unwrap_or_default();
         skipped.retain(|Container { name, .. }| {
             shown.iter().find(|it| it.name == *name).map_or_else(|| !program.is_job(name), |it| it.is_running)
         });
+        let was_stopped = vm.has_ended() && vm.placement.as_ref().is_some_and(|it| !it.is.has_crashed());
+        if vm.sides.is_empty() && !was_stopped {
+            for Container { name, .. } in skipped.drain(..) {
+                note!(
+                    "`{name}` has no `restart` policy and may have done its job, so it stays down (lockstep compose \
+                     start {name})"
+                );
+            }
+        }
         Interrupted(skipped)
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use lockstep_hypervisor::stop::{WritesLost, stop_named};
 
 use super::orders::{Managed, Until};
+use super::services::unmark_finished;
 use crate::records::placement::Placement;
 use crate::spec::Spec;
 use crate::state::writer::{Placing, Written};
@@ -14,6 +15,12 @@ use crate::state::{Versioned, View};
 
 /// Stops a VM that agents may manage. The agents are informed, so that they do not start it again.
 pub async fn stop(name: &str, managed: &Managed, grace: Duration) -> anyhow::Result<ExitCode> {
+    unmark_finished(managed, name, None).await?;
+    stop_guest(name, managed, grace).await
+}
+
+/// The same for a caller that looks after the services of a shared VM.
+pub(super) async fn stop_guest(name: &str, managed: &Managed, grace: Duration) -> anyhow::Result<ExitCode> {
     let mut loss = None;
     loop {
         let before = managed.view()?.vms.get(name).cloned().unwrap_or_default();

@@ -8,8 +8,8 @@ use lockstep_hypervisor::output::print;
 
 use super::orders::{Managed, NotStarted, Until};
 use super::protect::Request;
-use super::services::Interrupted;
-use super::stop::stop;
+use super::services::{Interrupted, unmark_finished};
+use super::stop::stop_guest;
 use crate::records::placement::Placement;
 use crate::spec::{Spec, difference};
 use crate::state::Vm;
@@ -39,6 +39,7 @@ pub async fn update(
     let stops = new.next_boot.is_some() && vm.runner().is_some();
     let services = if stops { Interrupted::of(&vm).await } else { Interrupted::default() };
     if stops {
+        unmark_finished(&managed, name, None).await?;
         let stopped = stop_quietly(&mut managed, name, grace).await;
         if !matches!(stopped, Ok(ExitCode::SUCCESS)) {
             note!("`{name}` does not boot again before `lockstep update {name}`");
@@ -74,7 +75,7 @@ pub(crate) fn print_changes(name: &str, old: &Spec, new: &Spec) -> anyhow::Resul
 pub(crate) async fn stop_quietly(managed: &mut Managed, name: &str, grace: Duration) -> anyhow::Result<ExitCode> {
     // The advice for a VM that is down would mislead.
     managed.is_quiet = true;
-    let status = stop(name, managed, grace).await?;
+    let status = stop_guest(name, managed, grace).await?;
     managed.is_quiet = false;
     managed.renewed().await?;
     Ok(status)

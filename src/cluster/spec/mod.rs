@@ -321,7 +321,6 @@ impl Spec {
     }
 
     /// The guests that it has, is to have, and has had.
-    #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
     pub(crate) fn guests_mut(&mut self) -> impl Iterator<Item = &mut Guest> {
         let others = self.next_boot.iter_mut().chain(&mut self.previous).flat_map(|settings| &mut settings.guest);
         self.guest.iter_mut().chain(others)

@@ -13,6 +13,7 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::{Inspect, LifeCycle, Listed, MAX_ENDS, Program, Stack, Vm, VmState, check_vm, pod};
 use crate::compose::listing::State;
+use crate::operations::services::unmark_finished;
 use crate::spec::program::Container;
 
 /// How long a stopped container may wait for its volumes. Then the stop of its VM follows their progress.
@@ -147,8 +148,10 @@ impl LifeCycle for InPod<'_> {
     async fn stop(&self, service: &str, mut grace: Duration, all: &[&String]) -> anyhow::Result<()> {
         let (stack, vm) = (self.stack, self.vm);
         let is_whole = self.containers.iter().all(|container| all.contains(&&container.name));
-        // After a stop of all, `lockstep start` brings them back.
-        if !is_whole {
+        // After a stop of all, `lockstep start` brings back those that ran.
+        if is_whole {
+            unmark_finished(&stack.managed, vm, Some(service)).await?;
+        } else {
             stack.mark(vm, |started| started.retain(|other| other != service)).await?;
         }
         let stopped = match stack.state_of(vm)?.runner() {
