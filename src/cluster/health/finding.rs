@@ -130,6 +130,8 @@ pub enum Problem {
     ServiceLeftDown { project: String, service: String },
     /// The machine's storage node is silent, and has a current copy of a volume of which no other one answers.
     CopyAwaited { volume: String },
+    /// The machine's storage node has a current copy of a volume, but is too old to start it without the silent nodes.
+    OldNodeWaits { volume: String },
 }
 
 impl Finding {
@@ -141,6 +143,7 @@ impl Finding {
             | NoCopy { .. }
             | ChainWaits { .. }
             | CopyAwaited { .. }
+            | OldNodeWaits { .. }
             | NoRoom
             | NotRunning { .. }
             | RunnerSilent { .. }
@@ -280,6 +283,11 @@ impl fmt::Display for Problem {
             CopyAwaited { volume } => {
                 write!(f, "start it: it has the newest data of volume {volume}, and no storage node that answers does")
             }
+            OldNodeWaits { volume } => write!(
+                f,
+                "its storage node is too old to start volume {volume} alone. Start another of the volume's hosts, or \
+                 install this release here and reboot"
+            ),
             NoRoom => f.write_str("writes fail, because the disks of all its copies are full"),
             FewCopies { volume, copies, wanted } => {
                 write!(f, "its volume `{volume}` has {copies} of {wanted} copies (lockstep volume status {volume})")

@@ -15,6 +15,7 @@ use lockstep_store::catalogue::{Catalogue, CatalogueError, Known, VolumeRecord};
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::link;
 use lockstep_store::wire::{DiskHealth, NodeState};
+use lockstep_transport::features::Feature;
 use lockstep_transport::roster::{self, Roster};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -71,6 +72,8 @@ pub struct Observation {
     pub(super) nodes: BTreeMap<NodeId, NodeState>,
     /// Those of them that find their disk sick.
     pub(super) sick_nodes: BTreeMap<NodeId, DiskHealth>,
+    /// Those of them that start a volume only with a majority of its nodes. They are asked only while a node is silent.
+    pub(super) old_nodes: BTreeSet<NodeId>,
     /// The reports of the agents, by host. Agents of earlier releases give none.
     pub(super) agents: BTreeMap<String, HostReport>,
     /// The daemons that answer, by machine.
@@ -150,7 +153,20 @@ impl Observation {
         let sick_nodes =
             nodes.iter().map(|(node, (_, disk))| (*node, *disk)).filter(|(_, disk)| *disk != DiskHealth::Ok).collect();
         let nodes = nodes.into_iter().map(|(node, (state, _))| (node, state)).collect();
-        Observation { roster, error, catalogue, arbiters, nodes, sick_nodes, new_copies, agents, daemons, ..replicas }
+        let old_nodes = old_nodes(&catalogue, &nodes).await;
+        Observation {
+            roster,
+            error,
+            catalogue,
+            arbiters,
+            nodes,
+            sick_nodes,
+            old_nodes,
+            new_copies,
+            agents,
+            daemons,
+            ..replicas
+        }
     }
 }
 
@@ -181,6 +197,16 @@ async fn ask_storage(
     let questions: Vec<_> = catalogue.nodes.clone().into_iter().map(ask).collect();
     let (nodes, new_copies) = tokio::join!(all(questions), NewCopies::ask(&catalogue));
     Ok((catalogue, nodes, new_copies))
+}
+
+async fn old_nodes(catalogue: &Catalogue, answering: &BTreeMap<NodeId, NodeState>) -> BTreeSet<NodeId> {
+    let ask = |number: NodeId| {
+        let features = timeout(PATIENCE, link::features(catalogue.nodes[&number].address.clone()));
+        async move { (!features.await.ok()??.has(Feature::START_FROM_ONE_COPY)).then_some((number, ())) }
+    };
+    let questions =
+        Vec::from_iter(answering.keys().copied().filter(|_| answering.len() < catalogue.nodes.len()).map(ask));
+    all(questions).await.into_keys().collect()
 }
 
 async fn ask_agents(view: &View) -> BTreeMap<String, HostReport> {

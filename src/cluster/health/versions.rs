@@ -127,7 +127,7 @@ pub async fn of_servers(arbiters: Vec<String>, catalogue: &Catalogue) -> Vec<Pro
     asked.join_all().await.into_iter().flatten().collect()
 }
 
-/// What the storage nodes among these processes are too old for. VMs run without it, but more slowly.
+/// What the storage nodes among these processes are too old for. VMs run without it.
 #[doc(hidden)]
 pub async fn lacks_of_nodes(all: &[ProcessVersion]) -> Vec<Lack> {
     let nodes = all.iter().filter(|process| process.kind == Kind::Store && process.version.is_some());

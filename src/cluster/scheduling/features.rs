@@ -65,6 +65,11 @@ pub(crate) fn all_reboot_alone(view: &View) -> bool {
     check_all(view, &[Feature::REBOOT_ALONE]).is_ok()
 }
 
+/// Whether a process of this version still waits for hosts that later ones do without. A replica's record has no features.
+pub(super) fn is_of_0_6(version: &str) -> bool {
+    version.starts_with("0.6.")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
