@@ -2,6 +2,7 @@
 //! changes, and a specification that cannot boot is reported and can be corrected.
 
 use lockstep::cluster::view::View;
+use lockstep::testbed::process::program;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use support::eventually;
@@ -71,15 +72,19 @@ fn only_a_new_vm_waits_for_a_backup_that_no_host_can_be() {
         let is = |states: &[&str]| {
             states.contains(&serde_json::from_str::<Value>(&status()?).ok()?["guest"].as_str()?).then_some(())
         };
-        let new = format!("protect {vm} --memory 32 --guest idle --protect {vm} --no-wait");
-        let said = String::from_utf8(cluster.agents.lockstep(&new).unwrap().stderr).unwrap();
-        assert!(said.contains("cluster token") && said.contains(&format!("protect {vm} --backups 0")), "{said}");
+        let new = format!("protect {vm} --memory 32 --guest idle --protect {vm}");
+        let waiting = cluster.agents.begin(&program(), &new).unwrap();
         cluster.sees("its primary", |view| view.vms.get(vm)?.sides.first().map(drop));
         if vm == "checkpoint" {
             eventually("its pause", || is(&["paused"]));
         }
         cluster.does(&format!("protect {vm} --backups 0"));
         eventually("its start", || is(&["running", "idle"]));
+        let output = waiting.output().unwrap();
+        let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        for remedy in ["cluster token", &format!("protect {vm} --backups 0")] {
+            assert_eq!(said.matches(remedy).count(), 1, "{said}");
+        }
 
         cluster.does(&format!("protect {vm} --backups 1 --no-wait"));
         for command in ["restart", "update --memory 30"] {

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::records::Replica;
 use crate::records::placement::Placement;
-use crate::scheduling::advice::{advice, boot_command};
+use crate::scheduling::advice::{advice, boot_command, lacks_first_backup, warn_of_first_backup};
 use crate::scheduling::filter::{Fitting, PlacementError, Wanted};
 use crate::scheduling::lan;
 use crate::scheduling::scheduler::boots_alone;
@@ -228,6 +228,9 @@ impl Managed {
                     if line != reported && !self.is_quiet && is_sure && !is_young {
                         lockstep_hypervisor::output::print(&format!("{line}\n"))?;
                         reported = line;
+                        if let Some((spec, reasons)) = vm.spec.as_ref().zip(lacks_first_backup(&seen.view, name)) {
+                            warn_of_first_backup(name, &spec.is, &reasons);
+                        }
                     }
                     if until == Until::AsSpecified {
                         safe_mode::warn(name, vm).await;
@@ -381,7 +384,9 @@ fn describe(view: &View, name: &str, vm: &Vm) -> String {
     let trouble =
         placement.and_then(|placement| placement.out.last()).map(|out| format!(" ({}: {})", out.host, out.text));
     let trouble = trouble.filter(|_| vm.condition() != Condition::Protected).unwrap_or_default();
-    match advice(view, name) {
+    // The remedies for that are printed only once.
+    let lack = lacks_first_backup(view, name).map(|_| "no host can be its first backup".to_owned());
+    match lack.or_else(|| advice(view, name)) {
         Some(advice) => format!("{text}{trouble}: {advice}"),
         None => format!("{text}{trouble}"),
     }

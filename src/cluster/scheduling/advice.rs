@@ -2,13 +2,14 @@
 //! agents' decisions.
 
 use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
 
 use lockstep_hypervisor::status::Role;
 use lockstep_replication::ReleaseOn;
 use lockstep_replication::phase::Phase;
 
 use super::features::is_of_0_6;
-use super::filter::{Fitting, Wanted};
+use super::filter::{Fitting, PlacementErrors, Wanted};
 use super::scheduler::{boots_alone, responsible};
 use super::times::{Times, boots, restart_pause_ns};
 use crate::records::Host;
@@ -32,13 +33,31 @@ pub(crate) fn boot_command(name: &str, spec: &Spec) -> String {
 }
 
 /// What ends the wait of a new VM for its first backup.
-pub(crate) fn remedies_for_first_backup(name: &str, spec: &Spec) -> String {
+fn remedies_for_first_backup(name: &str, spec: &Spec) -> String {
     let program = spec.guest.as_ref().and_then(|guest| guest.program().ok()).unwrap_or_default();
     let step = match program.service {
         Some(_) => "put `x-lockstep: {backups: 0}` into its Compose file, and repeat the command".into(),
         None => format!("lockstep protect {name} --backups 0"),
     };
     format!("Start or add another host (lockstep cluster token), or run it unprotected: {step}")
+}
+
+/// Prints the remedies, unless this command has: it may check and await several VMs, each several times.
+pub(crate) fn warn_of_first_backup(name: &str, spec: &Spec, reasons: &PlacementErrors) {
+    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let remedies = remedies_for_first_backup(name, spec);
+    if PRINTED.lock().unwrap_or_else(PoisonError::into_inner).insert(remedies.clone()) {
+        note!("no host can be its backup yet, and its guest starts only with a backup: {reasons}. {remedies}");
+    }
+}
+
+/// Why no host can be the first backup for which a new VM waits.
+pub(crate) fn lacks_first_backup(view: &View, name: &str) -> Option<PlacementErrors> {
+    let vm = view.vms.get(name).filter(|vm| vm.runner().is_none() && vm.is_to_boot() && !boots_alone(vm))?;
+    let (spec, placement) = (&vm.spec.as_ref()?.is, &vm.placement.as_ref()?.is);
+    let primary =
+        placement.primary.as_deref().filter(|_| placement.backup.is_none() && !placement.asked && !vm.has_ended())?;
+    Fitting { view, times: &Times::default() }.choose(&Wanted { vm: name, spec, other: Some(primary) }, None).err()
 }
 
 /// The message about a VM; `None` if there is nothing to report.

@@ -142,9 +142,15 @@ impl Agents {
 
     /// The same with another copy or release of the program.
     pub fn lockstep_at(&self, program: &Path, words: &str) -> anyhow::Result<Output> {
+        self.begin(program, words)?.output()
+    }
+
+    /// Only starts such a command.
+    #[doc(hidden)]
+    pub fn begin(&self, program: &Path, words: &str) -> anyhow::Result<Process> {
         let mut command = lockstep_at(program, words.split(' '));
         command.env("LOCKSTEP_ARBITER", &self.uri);
-        Process::start(words, command, self.namespace.as_ref())?.output()
+        Process::start(words, command, self.namespace.as_ref())
     }
 
     /// The same for a command that must succeed. Returns its output.

@@ -9,7 +9,7 @@ use lockstep_image::roots::{RootId, Roots};
 use lockstep_machine::machine::root_index;
 
 use crate::files::{self, Directory, image_name, images};
-use crate::scheduling::advice::remedies_for_first_backup;
+use crate::scheduling::advice::warn_of_first_backup;
 use crate::scheduling::features::all_reboot_alone;
 use crate::scheduling::filter::{Fitting, Wanted};
 use crate::scheduling::times::Times;
@@ -41,8 +41,7 @@ pub(super) fn check_hosts(view: &View, vm: &str, spec: &Spec, may_lack_backup: b
     {
         ensure!(may_lack_backup, "`{vm}` is updated only with a backup (--backups), and no host can be one: {reasons}");
         if view.vms.get(vm).is_none_or(|vm| vm.register.is_none()) || !all_reboot_alone(&view) {
-            let remedies = remedies_for_first_backup(vm, spec);
-            note!("no host can be its backup yet, and its guest starts only with a backup: {reasons}. {remedies}");
+            warn_of_first_backup(vm, spec, &reasons);
         }
     }
     Ok(())
