@@ -74,6 +74,8 @@ pub struct Coordinator {
     guest: Guest,
     /// The guest is paused before its first instruction until it is protected.
     starts_paused: bool,
+    /// The vCPU's last report waits for the checkpoint before it, so that the backup need not execute what that includes.
+    has_last_report: bool,
     join: Option<Join>,
     back_off: BackOff,
     cut: Option<Cut>,
@@ -91,6 +93,7 @@ impl Coordinator {
             config,
             guest: Guest::Unstarted,
             starts_paused: config.needs_transfer && !start_alone,
+            has_last_report: false,
             join: None,
             back_off: BackOff::default(),
             cut: None,
@@ -156,6 +159,7 @@ impl Coordinator {
                 self.join = Some(Join::Captured { entries, input: Input::Captured { transfer, entries, rest } });
                 self.effects.push_back(Effect::SendLog);
             }
+            Event::LastReport => self.has_last_report = true,
             Event::GuestEnded { entries } => {
                 // The end may be among the entries that are withheld for a state which will never be sent.
                 (self.guest, self.join) = (Guest::Ending { entries }, None);
@@ -254,7 +258,9 @@ impl Coordinator {
         if phase == Phase::Protected && std::mem::take(&mut self.starts_paused) {
             return Some(Effect::ResumeGuest);
         }
-        self.advance_join(now, seen)
+        self.advance_join(now, seen).or_else(|| {
+            (!seen.owes_checkpoint && std::mem::take(&mut self.has_last_report)).then_some(Effect::HandleLastReport)
+        })
     }
 
     fn advance_join(&mut self, now: u64, seen: Observation) -> Option<Effect> {

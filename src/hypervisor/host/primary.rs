@@ -222,6 +222,35 @@ impl<'a> Driver<'a> {
         }
     }
 
+    fn handle_report(&mut self, report: VcpuReport) -> Result<(), PairError> {
+        match report {
+            VcpuReport::Done(done) => self.on_done(done),
+            VcpuReport::Follows(incoming, position) => {
+                // Send the guest's last entries first: those before the cut of a checkpoint that was cancelled, and the
+                // rest. No later call would look at this log.
+                self.on_logged()?;
+                self.on_logged()?;
+                if let Some(guest) = &mut self.host.guest {
+                    guest.parked(incoming, position);
+                }
+                self.feed(Input::Parked)
+            }
+            VcpuReport::WentLive(recording) => {
+                recording.events.start_timer();
+                // The switch was cancelled, and the guest runs here again.
+                if let Some(guest) = &mut self.host.guest {
+                    guest.mode = Mode::Recording(recording.clone());
+                }
+                (self.role.recording, self.role.snapshots) = (recording, None);
+                self.host.operate();
+                // If the arbiter is still being asked, outputs are on hold, and this does not end the hold.
+                self.host.backends.go_live(self.protocol.common().generation, Protection::Unprotected)?;
+                self.notify(Event::GuestRuns);
+                Ok(())
+            }
+        }
+    }
+
     fn on_done(&mut self, done: Result<EndReason, Halt>) -> Result<(), PairError> {
         self.on_logged()?;
         if let Some(source) = &mut self.role.source {
@@ -380,7 +409,6 @@ impl RoleDriver for Driver<'_> {
                 self.perform(claim)?;
             }
         }
-        self.retry_last_report()?;
         self.coordinate()?;
         self.gather();
         // Report which outputs have left through the network. The console does not matter: its clients count bytes, and
@@ -422,33 +450,12 @@ impl RoleDriver for Driver<'_> {
     }
 
     fn on_vcpu(&mut self, report: VcpuReport) -> Result<(), PairError> {
-        let Some(report) = self.put_behind_checkpoint(report) else { return Ok(()) };
-        match report {
-            VcpuReport::Done(done) => self.on_done(done),
-            VcpuReport::Follows(incoming, position) => {
-                // Send the guest's last entries first: those before the cut of a checkpoint that was cancelled, and the
-                // rest. No later call would look at this log.
-                self.on_logged()?;
-                self.on_logged()?;
-                if let Some(guest) = &mut self.host.guest {
-                    guest.parked(incoming, position);
-                }
-                self.feed(Input::Parked)
-            }
-            VcpuReport::WentLive(recording) => {
-                recording.events.start_timer();
-                // The switch was cancelled, and the guest runs here again.
-                if let Some(guest) = &mut self.host.guest {
-                    guest.mode = Mode::Recording(recording.clone());
-                }
-                (self.role.recording, self.role.snapshots) = (recording, None);
-                self.host.operate();
-                // If the arbiter is still being asked, outputs are on hold, and this does not end the hold.
-                self.host.backends.go_live(self.protocol.common().generation, Protection::Unprotected)?;
-                self.notify(Event::GuestRuns);
-                Ok(())
-            }
+        if !matches!(report, VcpuReport::Done(Ok(_)) | VcpuReport::Follows(..)) {
+            return self.handle_report(report);
         }
+        self.role.last_report = Some(report);
+        self.notify(Event::LastReport);
+        self.coordinate()
     }
 
     fn on_log(&mut self, news: News) -> Result<(), PairError> {

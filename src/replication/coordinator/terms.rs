@@ -33,6 +33,8 @@ pub enum Event {
         /// The part of the state that was not sent in chunks.
         rest: Bytes,
     },
+    /// The vCPU reports that the guest has ended, or is parked for a switch. Keep that until [`Effect::HandleLastReport`].
+    LastReport,
     /// The guest's end is logged. A transfer was cancelled, and reports no state any more.
     GuestEnded {
         /// All entries, also those that are withheld.
@@ -88,6 +90,8 @@ pub struct Observation {
     pub has_early_writes: bool,
     /// The disk may add more. Set this on the disk before looking at `has_early_writes`.
     pub allows_early_writes: bool,
+    /// A checkpoint was captured, and its [`Event::Captured`] is still to come. It matters only after the last report.
+    pub owes_checkpoint: bool,
 }
 
 /// What the driver has to do.
@@ -100,6 +104,8 @@ pub enum Effect {
         /// The transfer's number.
         transfer: u64,
     },
+    /// Act on the report of [`Event::LastReport`].
+    HandleLastReport,
     /// Stop withholding the entries after a captured state.
     ReleaseEntries,
     /// Pass this to [`OutputGate::set_durable`](crate::output_gate::OutputGate::set_durable).

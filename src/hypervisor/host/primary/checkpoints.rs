@@ -10,9 +10,6 @@ use lockstep_replication::output_gate::{Gated, Protection};
 use lockstep_transport::features::Feature;
 
 use super::Driver;
-use crate::host::PairError;
-use crate::host::driver::RoleDriver;
-use crate::host::guest::VcpuReport;
 use crate::migration::VmHandle;
 use crate::migration::checkpoints::Checkpoints;
 use crate::migration::source::{Pause, Source};
@@ -59,21 +56,5 @@ impl Driver<'_> {
         if self.role.recording.outgoing.schedule().is_some_and(|schedule| schedule.take_switch()) {
             self.role.recording.events.control(Control::Switch);
         }
-    }
-
-    /// Keeps the report that the guest has left until the backup is sent the checkpoint that came before it. Returns
-    /// a report that need not wait.
-    pub(super) fn put_behind_checkpoint(&mut self, report: VcpuReport) -> Option<VcpuReport> {
-        let has_left = matches!(report, VcpuReport::Done(Ok(_)) | VcpuReport::Follows(..));
-        if has_left && self.role.source.as_ref().is_some_and(Source::owes_state) {
-            self.role.last_report = Some(report);
-            return None;
-        }
-        Some(report)
-    }
-
-    /// Handles such a report, if it need not wait any more.
-    pub(super) fn retry_last_report(&mut self) -> Result<(), PairError> {
-        self.role.last_report.take().map_or(Ok(()), |report| self.on_vcpu(report))
     }
 }

@@ -15,6 +15,7 @@ use crate::host::PairError;
 use crate::host::machine_log::HostLog;
 use crate::host::machine_log::snapshots::{Schedule, SnapshotThread};
 use crate::host::state::HostState;
+use crate::migration::source::Source;
 use crate::status::ONLY_JOIN_WAITS;
 
 pub(super) fn config(host: &HostState) -> Config {
@@ -54,6 +55,8 @@ impl Driver<'_> {
             fenced_by: progress.fenced.map(|fenced| fenced.newer),
             has_early_writes: self.host.backends.has_early_writes(),
             allows_early_writes: self.allows_early_writes(),
+            owes_checkpoint: self.role.last_report.is_some()
+                && self.role.source.as_ref().is_some_and(Source::owes_state),
         }
     }
 
@@ -82,6 +85,7 @@ impl Driver<'_> {
                 self.role.source = None;
                 self.begin_source(transfer, self.host.vm().expect("the guest runs here"), None);
             }
+            Effect::HandleLastReport => self.role.last_report.take().map_or(Ok(()), |it| self.handle_report(it))?,
             Effect::ReleaseEntries => recording.outgoing.join(),
             Effect::SetDurable(below) => self.host.backends.set_durable(below),
             Effect::SetStalled(is_stalled) => recording.outgoing.set_stalled(is_stalled),

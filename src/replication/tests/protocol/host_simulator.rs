@@ -1,8 +1,10 @@
 //! Simulates whole hosts with the real protocol, coordinator, rules of a cut and output gates. The guest, its volume, the
 //! machine log and the arbiter are models. Each thread of a host runs at a random speed of its own.
 //!
-//! Backups join and diverge, hosts die and are restored, also while they still live, and an operator switches, pauses
-//! and stops. No output may leave early or be contradicted, and no guest may get another one's data. When the faults
+//! Backups replay or get checkpoints, and the first one may never come. They join and diverge, hosts die and are
+//! restored, also while they still live, and an operator switches, pauses and stops.
+//!
+//! No output may leave early or be contradicted, and no guest may get another one's data. When the faults
 //! cease, every output must leave and a backup must join. Then the guest must answer, and a stop must end it.
 //!
 //! `LOCKSTEP_SEED=N` runs one schedule and prints it. `LOCKSTEP_SEEDS=N` sets the number of schedules.
@@ -32,6 +34,8 @@ enum Violation {
     Gap,
     /// A backup got early writes, although it lacks that feature.
     UnknownFeature,
+    /// A backup with checkpoints has to execute the guest for a switch, which its processor may not reproduce.
+    ReplayAtSwitch,
     /// Something still waits, long after the last fault.
     Stuck,
 }
@@ -70,6 +74,16 @@ enum InjectedBug {
     RestoreTrustsSnapshot,
     /// After a cut, the last outputs leave before the log has ended.
     EndUnnoted,
+    /// The vCPU's last report does not wait for the checkpoint before it.
+    ReportBeforeCheckpoint,
+    /// It waits for the checkpoint of a backup that is lost.
+    ReportAwaitsLostBackup,
+    /// So does the pause for a switch.
+    SwitchAwaitsLostBackup,
+    /// Only the protocol learns that the guest is to start alone.
+    AloneButPaused,
+    /// A primary gets that order only once, whatever its state is.
+    AloneOnlyOnce,
 }
 
 #[test]
@@ -93,12 +107,16 @@ fn every_wait_ends_and_nothing_is_contradicted() {
         "a guest ends in a replay",
         "a guest is stopped without its disk",
         "a guest is taken back",
+        "a guest starts alone",
+        "a guest starts alone after the loss of its first backup",
         "a host is fenced",
         "a host takes over early writes",
         "a paused guest is taken over",
         "a restore distrusts its snapshot",
         "a restore meets a cut",
+        "the last report waits for a checkpoint",
         "the roles change",
+        "the roles change with checkpoints",
         "the vCPU is stalled",
     ] {
         assert!(facts.contains_key(fact), "in no schedule: {fact}");
@@ -113,6 +131,11 @@ fn each_injected_bug_is_found() {
         (InjectedBug::NoEntryFromIdleGuest, Violation::Stuck),
         (InjectedBug::SurvivorStaysPaused, Violation::Stuck),
         (InjectedBug::StopAwaitsSwitch, Violation::Stuck),
+        (InjectedBug::ReportAwaitsLostBackup, Violation::Stuck),
+        (InjectedBug::SwitchAwaitsLostBackup, Violation::Stuck),
+        (InjectedBug::AloneButPaused, Violation::Stuck),
+        (InjectedBug::AloneOnlyOnce, Violation::Stuck),
+        (InjectedBug::ReportBeforeCheckpoint, Violation::ReplayAtSwitch),
         (InjectedBug::LogNotSent, Violation::Stuck),
         (InjectedBug::StateBeforeDurable, Violation::Gap),
         (InjectedBug::JoinDuringEarlyWrites, Violation::UnknownFeature),

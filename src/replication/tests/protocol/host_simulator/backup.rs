@@ -28,11 +28,13 @@ pub struct BackupRole {
     pub protocol: Backup,
     pub takeover: Takeover,
     step: Step,
+    /// It has to run the guest from its last checkpoint.
+    executes: bool,
 }
 
 impl BackupRole {
     pub fn new(protocol: Backup) -> Self {
-        BackupRole { protocol, takeover: Takeover::default(), step: Step::None }
+        BackupRole { protocol, takeover: Takeover::default(), step: Step::None, executes: false }
     }
 }
 
@@ -89,12 +91,16 @@ impl Driver<'_> {
             Action::Replay { first, log, sent_at, .. } => {
                 let entries: Vec<Entry> = decode(&log);
                 self.check_feature(entries.contains(&Entry::Early));
+                if self.env.setup.config.takes_checkpoints {
+                    self.role.executes |= entries.iter().any(|it| matches!(it, Entry::Output(_) | Entry::Write(_)));
+                }
                 self.host.vcpu.incoming.extend(entries.iter().map(|entry| (*entry, sent_at)));
                 self.host.recent.extend((first..).zip(entries));
             }
             Action::Ask(question) => self.host.question = Some(question),
             Action::GoLive { entries, alone, .. } => {
                 self.env.note_if(!alone, "the roles change");
+                self.env.check(alone || !self.role.executes, Violation::ReplayAtSwitch);
                 match self.env.setup.config.machine_log {
                     Some(_) => self.role.step = Step::Seal,
                     None => self.go_live(entries),

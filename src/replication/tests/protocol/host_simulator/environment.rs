@@ -32,13 +32,15 @@ impl Setup {
         let others = [None, Some(ReleaseOn::Backup), Some(ReleaseOn::Quorum)];
         let machine_log = if random.one_in(2) { Some(ReleaseOn::Both) } else { *random.pick(&others) };
         let is_equal = machine_log == Some(ReleaseOn::Quorum) || random.one_in(5);
-        Setup {
+        let setup = Setup {
             config: Config { machine_log, takes_checkpoints: false, needs_transfer: random.one_in(4) },
             pairing: if is_equal { Pairing::Equal } else { Pairing::Verified },
             makes_snapshots: random.one_in(2),
             has_timer: random.one_in(2),
             has_old_hosts: random.one_in(5),
-        }
+        };
+        let config = Config { machine_log: None, takes_checkpoints: true, needs_transfer: true };
+        if random.one_in(6) { Setup { config, pairing: Pairing::Checkpoints, ..setup } } else { setup }
     }
 
     pub fn can_restore(&self) -> bool {

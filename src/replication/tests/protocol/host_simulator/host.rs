@@ -79,6 +79,8 @@ pub struct Host {
     /// The entries that it has logged, or got from its primary.
     pub recent: BTreeMap<u64, Entry>,
     pub writer: Writer,
+    /// Its agent has found no host for the first backup.
+    pub starts_alone: bool,
     pub has_stopped: bool,
 }
 
@@ -96,6 +98,7 @@ impl Host {
             sent_outputs: 0,
             recent: BTreeMap::new(),
             writer: Writer::default(),
+            starts_alone: false,
             has_stopped: false,
         }
     }

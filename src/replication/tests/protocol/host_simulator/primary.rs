@@ -15,7 +15,7 @@ use super::InjectedBug;
 use super::environment::{Environment, Snapshot};
 use super::guest::{Entry, Guest, encode};
 use super::host::{Host, Task, Writer};
-use super::vcpu::{Capture, Report};
+use super::vcpu::{Capture, Checkpoints, Report};
 
 /// The machine log stalls the vCPU when so many entries are not durable.
 const LOG_WINDOW: u64 = 24;
@@ -34,6 +34,7 @@ pub struct PrimaryRole {
     /// The number of the last transfer, and whether it has yet to begin.
     transfer: (u64, bool),
     snapshots: Option<SnapshotThread>,
+    last_report: Option<Report>,
     notes_end: bool,
     is_end_noted: bool,
     pub waits_for: Option<Wait>,
@@ -41,13 +42,15 @@ pub struct PrimaryRole {
 
 impl PrimaryRole {
     fn new(protocol: Primary, coordinator: Coordinator) -> Self {
-        let (transfer, snapshots, notes_end, is_end_noted, waits_for) = Default::default();
-        PrimaryRole { protocol, coordinator, transfer, snapshots, notes_end, is_end_noted, waits_for }
+        let (transfer, snapshots, last_report, notes_end, is_end_noted, waits_for) = Default::default();
+        PrimaryRole { protocol, coordinator, transfer, snapshots, last_report, notes_end, is_end_noted, waits_for }
     }
 
-    pub fn boot(host: &Host, settings: Settings, env: &Environment) -> Self {
+    pub fn boot(host: &mut Host, settings: Settings, env: &Environment) -> Self {
         let settings = Settings { start_alone: env.setup.config.needs_transfer, ..settings };
-        Self::new(Primary::new(host.me.clone(), settings), Coordinator::new(env.setup.config, false))
+        let coordinator = Coordinator::new(env.setup.config, false);
+        host.vcpu.recording.controls.extend(coordinator.starts_paused().then_some(Entry::Pause));
+        Self::new(Primary::new(host.me.clone(), settings), coordinator)
     }
 
     pub fn survivor(protocol: Primary, takeover: Takeover, host: &mut Host, env: &mut Environment) -> Self {
@@ -63,6 +66,10 @@ impl PrimaryRole {
         host.gate.go_live(Protection::HeldFrom(0));
         env.note_if(host.vcpu.guest.has_early_writes(), "a host takes over early writes");
         env.note_if(host.vcpu.guest.is_paused, "a paused guest is taken over");
+        if config.takes_checkpoints && protocol.phase() == Phase::Protected {
+            env.note("the roles change with checkpoints");
+            host.vcpu.recording.checkpoints = Some(Checkpoints { has_first: true, ..Checkpoints::default() });
+        }
         Self::new(protocol, coordinator)
     }
 }
@@ -152,27 +159,39 @@ impl Driver<'_> {
             }
             Action::EndTransfer => {
                 (vcpu.recording.transfer, vcpu.recording.withheld_from) = (Capture::None, None);
-                self.role.transfer.1 = false;
+                (self.role.transfer.1, vcpu.recording.checkpoints) = (false, None);
                 gate.protect(Protection::Unprotected);
             }
-            Action::SwitchGuest => vcpu.recording.controls.push_back(Entry::Switch),
+            Action::SwitchGuest => match &mut vcpu.recording.checkpoints {
+                Some(checkpoints) => checkpoints.then_switches = true,
+                None => vcpu.recording.controls.push_back(Entry::Switch),
+            },
             Action::TakeBack => vcpu.permission = Some((generation, vcpu.guest.entries)),
             Action::BecomeBackup => (*gate, self.host.writer) = (OutputGate::default(), Writer::default()),
             Action::Operate(operation) => self.host.operations.push_back(operation),
-            Action::Suspect(suspicion) if suspicion.backup_fault() == Some(BackupFault::Divergence) => {
-                self.notify(Event::BackupFailed { has_diverged: true });
+            Action::Suspect(suspicion) => {
+                self.cancel_checkpoints();
+                if suspicion.backup_fault() == Some(BackupFault::Divergence) {
+                    self.notify(Event::BackupFailed { has_diverged: true });
+                }
             }
             Action::Stop(StopReason::Ended) => self.host.finish(self.env),
             Action::Stop(reason) => {
                 self.env.note_if(matches!(reason, StopReason::Fenced { .. }), "a host is fenced");
                 self.host.has_stopped = true;
             }
-            Action::Suspect(_)
-            | Action::Stall
-            | Action::Resume
-            | Action::SlowDown { .. }
-            | Action::NoSwitch(_)
-            | Action::Inject(_) => {}
+            Action::Stall | Action::Resume | Action::SlowDown { .. } | Action::NoSwitch(_) | Action::Inject(_) => {}
+        }
+    }
+
+    fn cancel_checkpoints(&mut self) {
+        let recording = &mut self.host.vcpu.recording;
+        let Some(checkpoints) = recording.checkpoints.take() else { return };
+        if self.env.bug != InjectedBug::ReportAwaitsLostBackup {
+            recording.transfer = Capture::None;
+        }
+        if checkpoints.then_switches && self.env.bug != InjectedBug::SwitchAwaitsLostBackup {
+            recording.controls.push_back(Entry::Switch);
         }
     }
 
@@ -181,16 +200,23 @@ impl Driver<'_> {
             (self.env.log.generation, self.host.writer.generation) = (generation, generation);
             self.env.log.snapshots.push(Snapshot { guest: Guest::default(), is_safe: true });
         }
+        let controls = std::mem::take(&mut self.host.vcpu.recording.controls);
         self.host.vcpu.go_live(generation, self.env);
-        if self.role.coordinator.starts_paused() {
-            self.host.vcpu.recording.controls.push_back(Entry::Pause);
-        }
+        self.host.vcpu.recording.controls = controls;
         self.notify(Event::GuestRuns);
     }
 
     fn take_entries(&mut self) {
+        // No batch has entries from both sides of a state.
+        if let Capture::Taken(state) = &self.host.vcpu.recording.transfer {
+            self.take_batch(Some(state.entries));
+        }
+        self.take_batch(self.host.vcpu.recording.withheld_from);
+    }
+
+    fn take_batch(&mut self, end: Option<u64>) {
         let (first, recording) = (self.role.protocol.common().entries, &mut self.host.vcpu.recording);
-        let count = recording.withheld_from.map_or(recording.outgoing.len(), |from| (from - first) as usize);
+        let count = end.map_or(recording.outgoing.len(), |end| end.saturating_sub(first) as usize);
         if count == 0 {
             return;
         }
@@ -205,6 +231,19 @@ impl Driver<'_> {
 
     fn on_vcpu(&mut self) {
         let Some(report) = self.host.vcpu.reports.pop_front() else { return };
+        if report == Report::WentLive || self.env.bug == InjectedBug::ReportBeforeCheckpoint {
+            return self.handle_report(report);
+        }
+        self.role.last_report = Some(report);
+        self.notify(Event::LastReport);
+        self.coordinate();
+        self.env.note_if(
+            self.role.last_report.is_some() && !self.host.has_stopped,
+            "the last report waits for a checkpoint",
+        );
+    }
+
+    fn handle_report(&mut self, report: Report) {
         self.take_entries();
         match report {
             Report::Parked => self.feed(Input::Parked),
@@ -230,12 +269,24 @@ impl Driver<'_> {
     }
 
     fn transfer(&mut self) {
+        if matches!(self.host.vcpu.recording.transfer, Capture::Taken(_)) {
+            self.take_entries();
+        }
+        let (protocol, checkpoints) = (&self.role.protocol, self.host.vcpu.recording.checkpoints.as_ref());
+        if self.env.setup.config.takes_checkpoints && checkpoints.is_none() {
+            return;
+        }
+        let is_due =
+            protocol.phase() == Phase::Protected && checkpoints.is_some_and(|it| it.unacknowledged <= protocol.acked());
         match std::mem::take(&mut self.host.vcpu.recording.transfer) {
+            Capture::None if is_due => self.host.vcpu.recording.transfer = Capture::Requested,
             Capture::None => {}
             Capture::Copying | Capture::Requested => self.host.vcpu.recording.transfer = Capture::Requested,
             Capture::Taken(guest) => {
                 let (transfer, entries, rest) = (self.role.transfer.0, guest.entries, encode(&guest));
-                self.take_entries();
+                if let Some(checkpoints) = &mut self.host.vcpu.recording.checkpoints {
+                    (checkpoints.has_first, checkpoints.unacknowledged) = (true, entries);
+                }
                 if self.env.bug == InjectedBug::StateBeforeDurable {
                     self.feed(Input::Captured { transfer, entries, rest });
                     self.apply(Effect::ReleaseEntries);
@@ -281,7 +332,23 @@ impl Driver<'_> {
         }));
     }
 
+    fn start_alone(&mut self) {
+        self.host.starts_alone = self.env.bug != InjectedBug::AloneOnlyOnce;
+        if self.env.bug != InjectedBug::AloneButPaused {
+            self.notify(Event::StartAlone);
+        }
+        if let Some(claim) = self.role.protocol.start_alone() {
+            let had_backup = self.role.protocol.common().generation > 0;
+            self.env.note("a guest starts alone");
+            self.env.note_if(had_backup, "a guest starts alone after the loss of its first backup");
+            self.perform(claim);
+        }
+    }
+
     fn settle(&mut self) {
+        if self.host.starts_alone {
+            self.start_alone();
+        }
         self.coordinate();
         self.host.send_outputs(self.env);
         let next = self.host.vcpu.guest.outputs.get(self.host.sent_outputs).map_or(u64::MAX, |output| output.entry);
@@ -313,6 +380,8 @@ impl Driver<'_> {
                 fenced_by: writer.reported.fenced_by,
                 has_early_writes: vcpu.guest.has_early_writes() && self.env.bug != InjectedBug::JoinDuringEarlyWrites,
                 allows_early_writes,
+                owes_checkpoint: self.env.setup.config.takes_checkpoints
+                    && matches!(vcpu.recording.transfer, Capture::Taken(_)),
             };
             let Some(effect) = coordinator.poll(self.env.now, protocol, seen) else {
                 self.role.waits_for = coordinator.waits_for(self.env.now, seen);
@@ -338,7 +407,12 @@ impl Driver<'_> {
             Effect::BeginTransfer { .. } => {
                 if std::mem::take(&mut self.role.transfer.1) {
                     recording.transfer = Capture::Copying;
+                    recording.checkpoints = self.env.setup.config.takes_checkpoints.then(Checkpoints::default);
                 }
+            }
+            Effect::HandleLastReport => {
+                let report = self.role.last_report.take().expect("it was kept");
+                self.handle_report(report);
             }
             Effect::ReleaseEntries => recording.withheld_from = None,
             Effect::SetDurable(below) => self.host.gate.set_durable(below),

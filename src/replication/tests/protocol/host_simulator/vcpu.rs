@@ -33,6 +33,17 @@ pub enum Capture {
     Taken(Guest),
 }
 
+/// The schedule of one backup's checkpoints.
+#[derive(Debug, Default)]
+pub struct Checkpoints {
+    /// The backup has a state, so no entries are withheld for the next ones.
+    pub has_first: bool,
+    /// The next one waits until the backup has acknowledged so many entries.
+    pub unacknowledged: u64,
+    /// The guest pauses for a switch right after the next one.
+    pub then_switches: bool,
+}
+
 /// What lasts from going live to the next switch.
 #[derive(Debug, Default)]
 pub struct Recording {
@@ -46,6 +57,7 @@ pub struct Recording {
     pub work: VecDeque<Entry>,
     pub stopped_at: Option<u64>,
     pub transfer: Capture,
+    pub checkpoints: Option<Checkpoints>,
     pub snapshot: Capture,
     pub allows_early_writes: bool,
     /// The write in flight may complete early.
@@ -143,8 +155,13 @@ impl Vcpu {
     fn next(&mut self, gate: &mut OutputGate, env: &mut Environment) -> Option<Entry> {
         let Vcpu { guest, recording, .. } = self;
         if matches!(recording.transfer, Capture::Requested) {
-            (recording.transfer, recording.withheld_from) = (Capture::Taken(guest.clone()), Some(guest.entries));
-            gate.protect(Protection::HeldFrom(guest.entries));
+            recording.transfer = Capture::Taken(guest.clone());
+            if let Some(checkpoints) = recording.checkpoints.as_mut().filter(|it| it.has_first) {
+                recording.controls.extend(std::mem::take(&mut checkpoints.then_switches).then_some(Entry::Switch));
+            } else {
+                recording.withheld_from = Some(guest.entries);
+                gate.protect(Protection::HeldFrom(guest.entries));
+            }
         }
         if matches!(recording.snapshot, Capture::Requested) {
             recording.snapshot = Capture::Taken(guest.clone());

@@ -6,7 +6,7 @@ use lockstep_replication::coordinator::Wait;
 use lockstep_replication::input::Input;
 use lockstep_replication::message::Operation;
 use lockstep_replication::phase::Phase;
-use lockstep_replication::{Pairing, Settings};
+use lockstep_replication::{Method, Pairing, Settings};
 
 use super::backup::{self, BackupRole};
 use super::environment::{Environment, MS, Outcome};
@@ -129,15 +129,20 @@ pub struct World {
     /// A fault has hit that a VM need not survive without an open machine log.
     may_be_lost: bool,
     is_disk_dead: bool,
+    /// No host can be a backup.
+    lacks_hosts: bool,
 }
 
 impl World {
     pub fn run(seed: u64, bug: InjectedBug, traces: bool) -> Outcome {
-        let (processes, started, was_paused, may_be_lost, is_disk_dead) = Default::default();
+        let (processes, started, was_paused, may_be_lost, is_disk_dead, lacks_hosts) = Default::default();
         let env = Environment::new(seed, bug, traces);
         env.trace(0, &env.setup);
-        let mut world = World { env, processes, started, was_paused, may_be_lost, is_disk_dead };
+        let mut world = World { env, processes, started, was_paused, may_be_lost, is_disk_dead, lacks_hosts };
         world.start(false, |host, settings, env| Role::Primary(PrimaryRole::boot(host, settings, env).into()));
+        if world.env.random.one_in(6) {
+            world.start_alone();
+        }
         world.until("the boot", |world| world.env.volume.generation > 0);
         world.is_disk_dead = world.env.random.one_in(12);
         world.run_faults();
@@ -146,6 +151,7 @@ impl World {
             world.until("all outputs, and a backup", World::is_settled);
             let seen = world.env.seen.len();
             world.until("an answer", |world| world.asks_for_more_than(seen));
+            world.env.note_if(world.env.seen.len() > seen, "a guest answers after the faults");
         }
         world.until("the end", |world| {
             world.operate(Operation::Stop, |vcpu| vcpu.recording.stopped_at.is_none());
@@ -155,19 +161,29 @@ impl World {
         world.env.outcome
     }
 
-    fn start(&mut self, is_old: bool, role: impl FnOnce(&Host, Settings, &Environment) -> Role) {
+    fn start(&mut self, is_old: bool, role: impl FnOnce(&mut Host, Settings, &Environment) -> Role) {
         self.started += 1;
-        let host = Host::new(self.started, !is_old);
+        let mut host = Host::new(self.started, !is_old);
         let machine_log = self.env.setup.config.machine_log;
-        let settings = Settings { machine_log, window_bytes: 128, ..Settings::default() };
+        let method = if self.env.setup.config.takes_checkpoints { Method::ON_DEMAND } else { Method::Replay };
+        let settings = Settings { machine_log, method, window_bytes: 128, ..Settings::default() };
         let pace = Task::ALL.map(|task| match task {
             Task::Channel | Task::Vcpu => (self.env.random.range(1, 3), 0),
             Task::Refresh => (3, 0),
             _ => (*self.env.random.pick(&[1, 2, 4, 12]), 0),
         });
-        let mut process = Process { role: role(&host, settings, &self.env), host, pace };
+        let mut process = Process { role: role(&mut host, settings, &self.env), host, pace };
         process.feed(Input::Start, &mut self.env);
         self.processes.push(process);
+    }
+
+    /// The first backup's host is lost at some step of the boot, and the guest has to answer without it.
+    fn start_alone(&mut self) {
+        (0..self.env.random.range(0, 40)).for_each(|_| self.step());
+        self.processes.iter_mut().skip(1).for_each(|backup| backup.host.has_stopped = true);
+        (self.processes[0].host.starts_alone, self.lacks_hosts) = (true, true);
+        self.until("an answer without a backup", |world| world.asks_for_more_than(0));
+        self.lacks_hosts = false;
     }
 
     fn can_restore(&self) -> bool {
@@ -207,7 +223,8 @@ impl World {
         }
         if processes.iter().all(Process::is_joining) {
             self.restore();
-        } else if env.random.one_in(8)
+        } else if !self.lacks_hosts
+            && env.random.one_in(8)
             && processes.iter().any(|it| matches!(it.phase(), Phase::Waiting | Phase::Unprotected))
             && !processes.iter().any(Process::is_joining)
         {
@@ -279,6 +296,7 @@ impl World {
                     env.links[link].inboxes[side].clear();
                 }
             }
+            Fault::Diverge if env.setup.config.takes_checkpoints => {}
             Fault::Diverge => process.host.vcpu.will_diverge |= process.phase() == Phase::Following,
             Fault::Restore if process.host.writer.generation == env.log.generation => self.restore(),
             Fault::Restore => {}
@@ -336,8 +354,6 @@ impl World {
                 vcpu.recording.work.extend([Entry::Write(self.env.random.next_u64()), Entry::Output(0)]);
             }
         }
-        let has_answer = self.env.seen.len() > seen;
-        self.env.note_if(has_answer, "a guest answers after the faults");
-        has_answer
+        self.env.seen.len() > seen
     }
 }
