@@ -94,7 +94,8 @@ impl<D: Device> Store<D> {
             own.copy_from_slice(withheld);
             return self.read(1, rest);
         }
-        if self.copies.is_empty() {
+        let end = first + to.len().div_ceil(self.block_bytes) as u64;
+        if self.copies.range(first..end).next().is_none() {
             return self.device.read(first * self.block_bytes as u64, to);
         }
         for (number, to) in (first..).zip(to.chunks_mut(self.block_bytes)) {
