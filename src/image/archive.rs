@@ -310,6 +310,38 @@ fn read(archive: &mut Plain, budget: &mut Budget) -> Result<Vec<(PathBuf, Entry)
     if entries.is_empty() && archive.length < LEAST_BYTES { Err(ArchiveError::Format) } else { Ok(entries) }
 }
 
+/// Calls `visit` with the path, the size and the contents of each regular file in a stream, in constant memory. The
+/// crate's reader loses the size of a file above 8 GiB that has a binary attribute.
+#[doc(hidden)]
+pub fn for_each_file(
+    mut stream: impl Read,
+    mut visit: impl FnMut(&[u8], u64, &mut dyn Read) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    const BLOCK_BYTES: u64 = 512;
+    let (mut header, mut ahead) = (tar::Header::new_old(), Ahead::default());
+    loop {
+        stream.read_exact(header.as_mut_bytes())?;
+        if header.as_bytes().iter().all(|byte| *byte == 0) {
+            return Ok(io::copy(&mut stream, &mut io::sink()).map(drop)?);
+        }
+        let (kind, size) = (header.entry_type(), ahead.size.map_or_else(|| header.entry_size(), Ok)?);
+        let mut contents = stream.by_ref().take(size);
+        if kind.is_gnu_longname() || kind.is_gnu_longlink() || kind.is_pax_local_extensions() {
+            anyhow::ensure!(size <= MOST_BYTES, "the archive has a name of more than 1 MiB");
+            let mut bytes = Vec::new();
+            contents.read_to_end(&mut bytes)?;
+            ahead.read(kind, bytes)?;
+        } else {
+            let path = std::mem::take(&mut ahead).path.unwrap_or_else(|| header.path_bytes().into_owned());
+            if kind.is_file() {
+                visit(&path, size, &mut contents)?;
+            }
+        }
+        let rest = contents.limit().saturating_add(size.wrapping_neg() % BLOCK_BYTES);
+        io::copy(&mut stream.by_ref().take(rest), &mut io::sink())?;
+    }
+}
+
 /// The path relative to the root, without `.`. Fails if it contains `..`.
 fn inside(path: &Path) -> Result<PathBuf, ArchiveError> {
     let parts = path.components().filter(|part| !matches!(part, Component::RootDir | Component::CurDir));
