@@ -89,6 +89,25 @@ fn frequent_digests_leave_a_guest_time_to_run_after_a_preemption() {
     assert!(text(&lockstep(&["log", "--summary", path(&log)])).contains("\npreempt "));
 }
 
+/// Without tripwires, each of the program's 100 signals needs a preemption.
+#[test]
+fn generated_code_that_writes_much_is_rarely_preempted() {
+    let directory = tempfile::tempdir().unwrap();
+    let program = compiled(directory.path(), include_str!("programs/tripwires.c"));
+    let log = directory.path().join("log");
+    for pattern in ["sweep", "scatter"] {
+        let record = ["record", "--overwrite", "--memory", "272", "--digest-interval", "200", "--log", path(&log)];
+        let recorded = lockstep(&[&record[..], &program.each_ref().map(String::as_str), &[pattern, "4"]].concat());
+        assert_eq!(recorded.stdout, b"all counted\n", "{pattern}: {}", text(&recorded));
+        let replayed = text(&lockstep(&["replay", path(&log)]));
+        assert!(replayed.contains("stdout: equivalent"), "{pattern}: {replayed}");
+        let (_, entries) = read_log(&log);
+        let states = entries.iter().filter(|it| matches!(&it.body, Body::Preemption(part) if part.is_last)).count();
+        println!("{pattern}: {states} preemptions");
+        assert!(states < 33);
+    }
+}
+
 /// Its function has no unwind table, and data before it that looks like `rdtsc`. Only a pointer leads to it.
 const UNLISTED: &str = r#"
 #include <stdio.h>

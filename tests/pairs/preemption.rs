@@ -8,7 +8,7 @@ use lockstep::os::task::Runtime;
 use lockstep::testbed::load::counting::{self, Counting};
 use lockstep::testbed::pair::{Host, words};
 use lockstep::testbed::site::{SERVER, Site};
-use support::linux::image_with;
+use support::linux::{compiled_image, image_with};
 use support::load::kills;
 use support::pair::{Pair, Setup};
 use support::recording::process::{lockstep, path, text};
@@ -18,13 +18,31 @@ use support::{PATIENCE, Random, seed};
 #[test]
 fn backups_join_a_guest_that_forks_and_spins_while_snapshots_are_taken() {
     let directory = tempfile::tempdir().unwrap();
-    let [image, snapshot] = ["image", "snapshot"].map(|name| directory.path().join(name));
+    let image = directory.path().join("image");
     write_stress_image(&image).unwrap();
     let mut setup = Setup::program(path(&image).into(), words("/stress 0"));
     (setup.memory_mib, setup.options) = (272, words("--digest-interval 20"));
-    let mut pair = Pair::new(["alpha", "beta"].map(Host::loopback), &setup);
+    survives_joins_and_snapshots(&setup, "", |status| assert!(status.contains("\npreemptions "), "{status}"));
+}
+
+#[test]
+fn verifying_backups_join_a_guest_that_tripwires_stop() {
+    let directory = tempfile::tempdir().unwrap();
+    let image = compiled_image(directory.path(), include_str!("../guests/programs/tripwires.c"));
+    let mut setup = Setup::program(image, words("/program scatter 0"));
+    (setup.memory_mib, setup.options) = (272, words("--digest-interval 200"));
+    survives_joins_and_snapshots(&setup, "--verify-outputs", |status| {
+        assert!(!status.contains("safe mode"), "{status}")
+    });
+}
+
+fn survives_joins_and_snapshots(setup: &Setup, primary_options: &str, check: impl Fn(&str)) {
+    let directory = tempfile::tempdir().unwrap();
+    let snapshot = directory.path().join("snapshot");
+    let mut pair = Pair::new(["alpha", "beta"].map(Host::loopback), setup);
     // Only a kill may cause a failover, however slow the processor is.
     pair.vm.boots[1] = "60000".into();
+    pair.vm.boots.splice(0..0, words(primary_options));
     pair.boots(0, true);
     let rounds = kills(2) as usize;
     for primary in (0..rounds).map(|round| round % 2) {
@@ -34,8 +52,7 @@ fn backups_join_a_guest_that_forks_and_spins_while_snapshots_are_taken() {
         let output = lockstep(&["snapshot", "--overwrite", &pair.consoles[primary], path(&snapshot)]);
         assert!(output.status.success(), "{}", text(&output));
         pair.agrees(primary);
-        let status = pair.status(primary).unwrap().to_string();
-        assert!(status.contains("\npreemptions "), "{status}");
+        check(&pair.status(primary).unwrap().to_string());
         pair.kill(primary);
     }
     pair.waits_for(rounds % 2, "unprotected");

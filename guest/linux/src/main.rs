@@ -38,7 +38,8 @@
 //! | `operator` | what runs beside the first program: `lockstep exec`, `lockstep cp`, health checks, other containers |
 //!
 //! The command line has settings, then `--`, the program and its arguments. A machine with several containers has no
-//! program there. Instead, the settings of each follow the word `container`.
+//! program there. Instead, the settings of each follow the word `container`. `unlogged` says that preemptions cost
+//! nothing, because the machine has no log.
 #![no_std]
 #![no_main]
 
@@ -168,6 +169,9 @@ fn main(args: Args) -> u8 {
 
 /// Becomes the first process, and mounts the volumes.
 fn boot(settings: Settings) -> Answer<(Rc<Container>, Rc<Thread>)> {
+    if settings.first("unlogged").is_some() {
+        memory::tripwires::ENABLED.store(0, core::sync::atomic::Ordering::Relaxed);
+    }
     let container = Container::of_machine(settings)?;
     let process = Process::first(container.namespace.clone(), Memory::new(0)?, Context::at(&container.root));
     let thread = Thread::new(&process, process::FIRST, entry::Registers::start(0, 0), None);

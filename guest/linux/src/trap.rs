@@ -11,9 +11,9 @@ use crate::arch::entry::{self, Registers};
 use crate::errno::{EACCES, EFAULT, ENOMEM, ENXIO};
 use crate::exec::emulate::{self, emulate};
 use crate::exec::{generated, stubs, vdso, x87};
-use crate::memory::fault::{self, Intent};
+use crate::memory::fault::{self, Intent, Stale};
 use crate::memory::page_map::is_program;
-use crate::memory::{self, Code};
+use crate::memory::{self, Code, tripwires};
 use crate::pressure;
 use crate::process::usage::{self, Used};
 use crate::process::{resume, thread};
@@ -37,12 +37,12 @@ pub extern "C" fn trap(registers: &mut Registers, error: u64) {
     if registers.number == entry::TIMER {
         return tick(registers);
     }
-    let in_kernel = entry::is_kernel(registers.rip);
+    let (in_kernel, was_quiet) = (entry::is_kernel(registers.rip), tripwires::is_quiet());
     if !in_kernel {
         // A program may cause little else than exceptions, and the kernel is not preempted.
         safepoint();
     }
-    handle(registers, error);
+    handle(registers, error, was_quiet);
     if !in_kernel {
         resume::returns();
     }
@@ -117,7 +117,9 @@ fn tick(registers: &mut Registers) {
         // A signal handler could not unwind the stack from there.
         Code::Rewritten(_) if stubs::is_on_bridge(registers.rip) => return,
         Code::Vdso => registers.rip = vdso::restart_address(registers.rip),
-        Code::Program | Code::Rewritten(_) => {}
+        Code::Program | Code::Rewritten(_) => {
+            memory::current().borrow_mut().tripwires.note_preemption(thread::current().id)
+        }
     }
     resume::preempt(registers);
 }
@@ -153,11 +155,17 @@ fn page_fault(registers: &mut Registers, address: u64, error: u64) {
     signal::force(Sent::fault(signal, code, address), registers);
 }
 
-fn handle(registers: &mut Registers, error: u64) {
+/// `was_quiet`: see [`tripwires::is_quiet`].
+fn handle(registers: &mut Registers, error: u64, was_quiet: bool) {
     // SAFETY: ring 0 writes it before it calls this function, and not again before the next fault.
     let address = unsafe { entry::fault_address };
     let vector = core::mem::replace(&mut registers.number, u64::MAX);
+    let is_write = vector == PAGE_FAULT && error & WRITE != 0;
     if entry::is_kernel(registers.rip) {
+        // A time slice may have ended since the kernel checked the page.
+        if is_write && is_program(address, 1) && memory::current().borrow().disarm(address) {
+            return Stale::Rights.flush(true);
+        }
         // The TLB may hold an old entry with fewer rights than the page tables have now.
         let is_present = || memory::current().borrow().is_present(address, error & WRITE != 0);
         if vector == PAGE_FAULT && is_program(address, 1) && is_present() {
@@ -166,6 +174,7 @@ fn handle(registers: &mut Registers, error: u64) {
         panic!("exception {vector} in the kernel: error {error:#x}, address {address:#x}, {registers:x?}");
     }
     let detached = stubs::detached();
+    let is_trip = is_write && memory::current().borrow_mut().trip(address, thread::current().id, was_quiet);
     // Where the program continues, unless it enters a signal handler. That must see the address in `registers`.
     let next = if vector == INVALID_OPCODE
         && let Some(copy) = stubs::copy_of(registers.rip)
@@ -179,6 +188,7 @@ fn handle(registers: &mut Registers, error: u64) {
     } else {
         let again = stubs::leave(registers);
         match vector {
+            PAGE_FAULT if is_trip => usage::add(&thread::current(), Used { faults: 1, ..Used::default() }),
             PAGE_FAULT => page_fault(registers, address, error),
             _ => send_signal(registers, vector),
         }
@@ -186,6 +196,9 @@ fn handle(registers: &mut Registers, error: u64) {
     };
     if !resume::leave(registers) && stubs::detached() == detached {
         registers.rip = next;
+    }
+    if is_trip {
+        tripwires::note_return();
     }
 }
 

@@ -9,7 +9,9 @@ pub mod injection;
 pub mod kernel_map;
 pub mod page_map;
 pub mod pages;
+mod sample;
 mod shown;
+pub mod tripwires;
 pub mod usage;
 pub mod user;
 mod window;
@@ -84,6 +86,8 @@ pub struct Memory {
     pub watches: u32,
     /// Such pages, and that of their caller. They lose their right to execute when the caller runs again.
     pub watched_call: Option<(Range<u64>, u64)>,
+    /// Which of its pages fault only to pass a safepoint.
+    pub tripwires: tripwires::Tripwires,
 }
 
 /// The current address space.
@@ -186,6 +190,7 @@ impl Memory {
             unchecked: None,
             watches: 0,
             watched_call: None,
+            tripwires: Default::default(),
         })
     }
 
@@ -343,6 +348,7 @@ impl Memory {
 
     fn insert(&mut self, start: u64, area: Area) {
         let end = area.end;
+        self.tripwires.note_area(&area);
         self.areas.insert(start, area);
         self.merge(start);
         self.merge(end);
@@ -404,6 +410,7 @@ impl Memory {
             next = area.end;
             let before = area.protection;
             change(area);
+            self.tripwires.note_area(area);
             if area.protection != before {
                 changed |= self.map.change(start..area.end, |at, old| Some(area.reprotected(start, at, old)));
             }
@@ -580,6 +587,7 @@ impl Memory {
         let mut new = Memory::new(self.top)?;
         (new.brk, new.anonymous, new.unchecked) = (self.brk.clone(), self.anonymous.clone(), self.unchecked.clone());
         new.watches = self.watches;
+        new.tripwires = self.tripwires.inherited();
         let (mut result, mut changed) = (Ok(()), false);
         for (start, area) in self.areas().filter(|(_, area)| !area.traits.not_inherited) {
             if is_short() {

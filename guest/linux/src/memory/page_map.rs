@@ -1,7 +1,7 @@
 //! Page tables of one address space. The kernel's part is the same in all address spaces: its image, the
 //! devices, and the direct map with its heap. The rest belongs to the program.
 
-use core::cell::Cell;
+use core::cell::{Cell, RefCell};
 use core::mem::ManuallyDrop;
 use core::ops::Range;
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -12,6 +12,7 @@ use lockstep_runtime::{memory, safepoint};
 use crate::arch::entry;
 use crate::errno::{Answer, ENOMEM};
 use crate::memory::frames::{self, DIRECT_MAP, DIRECT_MAP_BYTES, Frame, PAGE};
+use crate::memory::sample::Sample;
 
 const PRESENT: u64 = 1;
 const WRITABLE: u64 = 2;
@@ -130,6 +131,8 @@ pub struct PageMap {
     resident: Cell<u64>,
     peak: Cell<u64>,
     tables: Cell<u64>,
+    /// Kept from its first use on.
+    sample: RefCell<Option<Sample>>,
     /// [`KERNEL_CHANGES`] at its last load.
     loaded_at: Cell<Option<u64>>,
     /// Covers those of its own entries that were replaced or removed since then.
@@ -217,6 +220,7 @@ impl PageMap {
             resident: Cell::new(0),
             peak: Cell::new(0),
             tables: Cell::new(0),
+            sample: RefCell::new(None),
             loaded_at: Cell::new(None),
             changed: Cell::new(None),
         }
@@ -329,6 +333,26 @@ impl PageMap {
         }
         write(slot, new.map_or(0, Mapping::entry));
         super::shown::touches_page(address);
+        if let Some(sample) = &mut *self.sample.borrow_mut() {
+            sample.update(address, new.is_some_and(|new| new.access == Access::Write));
+        }
+    }
+
+    /// The next page of a [`Sample`] of the writable ones.
+    pub fn choose_writable(&self) -> Option<u64> {
+        let scan = || {
+            let mut sample = Sample::default();
+            for part in PROGRAM {
+                self.each(part, |at, mapping| sample.update(at, mapping.access == Access::Write));
+            }
+            sample
+        };
+        self.sample.borrow_mut().get_or_insert_with(scan).choose(self.resident.get())
+    }
+
+    /// Keeps a page from being chosen until its mapping changes.
+    pub fn exclude_from_sample(&self, page: u64) {
+        self.sample.borrow_mut().iter_mut().for_each(|sample| sample.update(page, false));
     }
 
     /// Calls `with` for every mapped page in a range of the program, and replaces the mapping with the result. Returns

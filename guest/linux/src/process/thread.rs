@@ -364,6 +364,7 @@ impl Task for Thread {
 
     fn end_slice(&self) {
         self.was_in_kernel.set(!self.is_preempted.take());
+        memory::current().borrow_mut().arm_tripwires();
         self.process.timers.check_cpu();
         usage::enforce_limits(&self.process, self.waits.real_time_ns.get());
     }

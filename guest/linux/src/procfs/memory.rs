@@ -10,7 +10,7 @@ use super::Content::{BytesOf, Fixed, Number, SettingOf, Text, TextOf};
 use super::{Subject, Table};
 use crate::errno::{Answer, EINVAL};
 use crate::memory::frames::{self, PAGE};
-use crate::memory::{MOST_AREAS, Memory, injection, page_map, pages, usage};
+use crate::memory::{MOST_AREAS, Memory, injection, page_map, pages, tripwires, usage};
 use crate::process::{self, Process, credentials, oom};
 
 pub const FILES: Table = &[
@@ -22,6 +22,7 @@ pub const FILES: Table = &[
     ("sys/vm/mmap_min_addr", Text(|| format!("{}\n", page_map::LOWEST))),
     ("sys/vm/overcommit_memory", Fixed("0\n")),
     ("sys/vm/swappiness", Fixed("0\n")),
+    ("sys/vm/tripwires", Number(&tripwires::ENABLED, 0, 1)),
 ];
 
 pub const OF_PROCESS: Table = &[

@@ -142,6 +142,9 @@ pub(in crate::cli) fn begin(
         if boot.root.is_some() && (!solo.detached || solo.docker.tty) {
             boot.command_line.insert_str(0, &terminals(solo));
         }
+        if boot.root.is_some() && tracking == Tracking::Off {
+            boot.command_line.insert_str(0, "unlogged=1 ");
+        }
         return Ok((AnyMachine::create(&boot, tracking)?, From::default()));
     };
     vm.launch.check_address_of_copy()?;
