@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use vm_memory::{Bytes, VolatileSlice};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::memory;
 use super::ram::Ram;
@@ -380,7 +381,8 @@ impl Pages {
     }
 
     /// vCPU thread: the numbers of the pages written since the last execution point, and of some written before it.
-    pub(super) fn take_for_preemption(&self) -> Result<Vec<u32>, KvmError> {
+    /// Unless it `may_keep` them in the log, their next writes fault again.
+    pub(super) fn take_for_preemption(&self, may_keep: bool) -> Result<Vec<u32>, KvmError> {
         let mut collector = self.collector();
         if !collector.logging {
             self.inner.vm.log_written_pages(true)?;
@@ -388,13 +390,16 @@ impl Pages {
         collector.logging = true;
         collector.retention.on_preemption(Instant::now());
         self.inner.vm.log_exactly_until(Instant::now() + retention::PREEMPTIONS_EXPECTED);
-        self.inner.collect(&mut collector)?;
+        let hash = |page: u32| self.inner.ram.page(page as usize).map_or(0, xxh3_64);
+        let keeps = may_keep && collector.retention.are_rewritten(hash);
+        self.inner.collect_by(&mut collector, !keeps)?;
         let written = collector.stretch.replace(Bitmap::default());
         drop(collector);
         let safepoint_page = self.safepoint_page();
-        Ok(page_numbers(&written.unwrap_or_else(|| self.used()).0)
-            .filter(|page| Some(*page) != safepoint_page)
-            .collect())
+        let Bitmap(written) = written.unwrap_or_else(|| self.used());
+        let pages = Vec::from_iter(page_numbers(&written).filter(|page| Some(*page) != safepoint_page));
+        self.collector().retention.sample(if may_keep { &pages[..] } else { &[] }, hash);
+        Ok(pages)
     }
 
     /// Marks the pages at these addresses as written: digests now include or exclude them.

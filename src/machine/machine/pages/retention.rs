@@ -1,4 +1,4 @@
-//! Decides when a digest empties the dirty log.
+//! Decides when a digest or a preemption empties the dirty log.
 //!
 //! A page that stays in the log is read by every digest. One that leaves it costs a fault at its next write, in each
 //! process that maps it.
@@ -20,6 +20,10 @@ const CHEAP_PAGES: usize = 4096;
 const PAGE_COST: Duration = Duration::from_micros(25);
 /// A loop that has run for this long will hardly end soon.
 const MAX_DEFERRAL: Duration = Duration::from_secs(2);
+/// The faults for so many pages take a good part of a time slice.
+const MANY_PAGES: usize = 128;
+/// So many of them show whether a loop writes the same ones again.
+const SAMPLED_PAGES: usize = 32;
 
 /// What the digests and preemptions of one machine have shown.
 #[derive(Default)]
@@ -29,6 +33,8 @@ pub(super) struct Retention {
     emptied: Option<Instant>,
     preempted: Option<Instant>,
     deferred: Option<Instant>,
+    /// Some pages of the last preemption, and their hashes then.
+    sample: Vec<(u32, u64)>,
 }
 
 impl Retention {
@@ -66,6 +72,19 @@ impl Retention {
     pub fn was_preempted(&self) -> bool {
         self.preempted.is_some()
     }
+
+    /// A preemption logs these pages.
+    pub fn sample(&mut self, pages: &[u32], hash: impl Fn(u32) -> u64) {
+        self.sample.clear();
+        if pages.len() >= MANY_PAGES {
+            self.sample.extend(pages.iter().step_by(pages.len() / SAMPLED_PAGES).map(|&page| (page, hash(page))));
+        }
+    }
+
+    /// Whether a third of them have changed since. Then they stay in the log, or the loop would do little but fault.
+    pub fn are_rewritten(&self, hash: impl Fn(u32) -> u64) -> bool {
+        3 * self.sample.iter().filter(|&&(page, then)| hash(page) != then).count() > self.sample.len()
+    }
 }
 
 #[cfg(test)]
@@ -81,6 +100,15 @@ mod tests {
         assert!(retention.defer_preemption(100_000, now) > now + Duration::from_secs(1));
         assert_eq!(retention.defer_preemption(10_000_000, now), now + MAX_DEFERRAL);
         assert!(retention.before_digest(now + EMPTY_EVERY) && !retention.was_preempted());
+    }
+
+    #[test]
+    fn a_preemption_keeps_only_many_pages_that_are_written_again() {
+        for (pages, changed, expected) in [(1000, 500, true), (1000, 100, false), (50, 50, false)] {
+            let mut retention = Retention::default();
+            retention.sample(&Vec::from_iter(0..pages), |_| 0);
+            assert_eq!(retention.are_rewritten(|page| (page < changed).into()), expected);
+        }
     }
 
     /// The times of the digests that empty the log, in ms, if each reads 100 pages.

@@ -109,7 +109,7 @@ impl Machine {
         vcpu: VcpuState,
         arrival: Option<&Arrival>,
     ) -> Result<(), Halt> {
-        let pages = self.pages.take_for_preemption().map_err(failed("log the guest's state"))?;
+        let pages = self.pages.take_for_preemption(arrival.is_none()).map_err(failed("log the guest's state"))?;
         let is_checked = self.revision >= Revision::V6 && self.safe_mode.checks_states();
         let other_pages = is_checked.then(|| self.digest_without(&pages)).flatten();
         let processor = Processor { vcpu, pic: self.devices.pic };
@@ -144,7 +144,7 @@ impl Machine {
         }
         self.clear_traps().map_err(failed("remove breakpoints"))?;
         self.complete_access().map_err(failed("complete an access"))?;
-        self.pages.take_for_preemption().map_err(failed("compare a preemption"))?;
+        self.pages.take_for_preemption(false).map_err(failed("compare a preemption"))?;
         Ok(self.digest_without(&carried).is_none_or(|own| own == logged))
     }
 
