@@ -113,6 +113,8 @@ pub enum Problem {
     NoFailover { host: String, arbiter: String },
     /// The VM is protected in safe mode, which slows it down.
     SafeMode { cause: String, remedy: String },
+    /// The VM spends much of its time on logging the memory that generated code has written.
+    Preemptions { bytes_per_s: u64 },
     /// What the agents are doing with the VM, or wait for.
     Advice { advice: String },
     /// A storage node's copy of the VM's log lacks entries, and so counts in no quorum.
@@ -173,7 +175,9 @@ impl Finding {
             | LogLacksRoom
             | LogCatchesUp { .. }
             | NoFailover { .. } => Severity::Risk,
-            SafeMode { .. } | Advice { .. } | NearlyFull(_) | ServiceLeftDown { .. } => Severity::Notice,
+            SafeMode { .. } | Preemptions { .. } | Advice { .. } | NearlyFull(_) | ServiceLeftDown { .. } => {
+                Severity::Notice
+            }
         }
     }
 }
@@ -309,6 +313,12 @@ impl fmt::Display for Problem {
             NoBackup { advice: None } => f.write_str("it has no backup that could take over"),
             NoBackup { advice: Some(advice) } | Advice { advice } => f.write_str(advice),
             SafeMode { cause, remedy } => write!(f, "it runs in safe mode, which is slower: {cause}. {remedy}"),
+            Preemptions { bytes_per_s } => write!(
+                f,
+                "preemptions of generated code slow it down, and log {} MB/s. If that lasts, try the program without \
+                 its JIT compiler, or boot a guest of an older release anew",
+                bytes_per_s.div_ceil(1_000_000)
+            ),
             BackupUnfit { host } => write!(f, "its backup on {host} may not be able to take over"),
             SnapshotsFail { error } => write!(f, "its snapshots keep failing, so its log grows: {error}"),
             LogLacksRoom => {

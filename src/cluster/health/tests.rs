@@ -309,6 +309,17 @@ fn safe_mode_is_a_notice_with_its_cause_and_its_remedy() {
 }
 
 #[test]
+fn preemptions_are_a_notice_only_while_they_dominate() {
+    let with = |entries_per_s, bytes_per_s| {
+        let kind = LogKindStatus { kind: "preempt".into(), entries_per_s, bytes_per_s, ..LogKindStatus::default() };
+        after(|seen| status(seen, "a").log_kinds.push(kind.clone()))
+    };
+    says(&with(200, 30_000_000), Severity::Notice, "preemptions of generated code slow it down, and log 30 MB/s");
+    says(&with(900, 2_000_000), Severity::Notice, "log 2 MB/s");
+    assert!(with(50, 2_000_000).findings.is_empty());
+}
+
+#[test]
 fn memory_and_volumes_get_a_notice_before_they_run_out() {
     use lockstep_hypervisor::status::space::GuestMemory;
     use lockstep_hypervisor::status::{DiskStatus, VolumeUsage};

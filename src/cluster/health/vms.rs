@@ -105,6 +105,8 @@ pub(super) fn examine(
                 if case.status(runner).is_some_and(|status| status.safe_mode().is_some()) {
                     problems.push(safe_mode::problem(name, seen.safe_modes.get(name)));
                 }
+                let preemptions = case.status(runner).and_then(|status| status.dominant_preemptions());
+                problems.extend(preemptions.map(|kind| Problem::Preemptions { bytes_per_s: kind.bytes_per_s }));
                 problems.extend(seen.snapshots.get(name).into_iter().flat_map(snapshots::problems));
                 problems.extend(case.shortages(runner).map(Problem::NearlyFull));
                 if runner.role != Role::Primary && case.wants_backup(runner) {

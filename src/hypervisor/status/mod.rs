@@ -270,6 +270,16 @@ impl Status {
         self.log_kinds.iter().find(|kind| kind.kind == SAFE_MODE)
     }
 
+    /// What preemptions have logged, if they dominated the guest in the last second.
+    #[doc(hidden)]
+    pub fn dominant_preemptions(&self) -> Option<&LogKindStatus> {
+        const MIN_BYTES_PER_S: u64 = 20_000_000;
+        /// Pages that compress well still take time. An entry has up to 48.
+        const MIN_ENTRIES_PER_S: u64 = 300;
+        let preemptions = self.log_kinds.iter().find(|kind| kind.kind == Kind::Preemption.name());
+        preemptions.filter(|kind| kind.bytes_per_s >= MIN_BYTES_PER_S || kind.entries_per_s >= MIN_ENTRIES_PER_S)
+    }
+
     /// The phase, if it says more than the role.
     fn phase(&self) -> Option<Phase> {
         Some(self.state).filter(|phase| *phase != Phase::Unknown && phase.as_str() != self.role.to_string())
@@ -356,7 +366,8 @@ impl fmt::Display for Status {
         if let Some(kind) = self.log_kinds.iter().find(|kind| kind.kind == Kind::Preemption.name()) {
             let LogKindStatus { entries, bytes, entries_per_s, bytes_per_s, .. } = kind;
             let text = format!("{entries_per_s} entries/s, {bytes_per_s} B/s; {entries} entries, {bytes} bytes so far");
-            rows.insert(rows.len() - 1, ("preemptions", text));
+            let verdict = self.dominant_preemptions().map_or("", |_| "; they slow the guest down");
+            rows.insert(rows.len() - 1, ("preemptions", text + verdict));
         }
         if let Some(health) = self.health {
             rows.insert(rows.len() - 1, ("health", health.to_string()));
