@@ -1,5 +1,5 @@
-//! Measures a pair whose guest computes in generated code. Such code passes no safepoints, so the guest is preempted,
-//! and the log carries its state.
+//! Measures a pair whose guest computes in generated code. Such code passes no safepoints, so tripwires stop the
+//! guest, or it is preempted and the log carries its state.
 
 use std::process::Command;
 use std::time::Duration;
@@ -17,6 +17,9 @@ pub const NAME: &str = "loops";
 const WARM_UP: Duration = Duration::from_secs(2);
 
 const SCRIPT: &str = include_str!("loops.js");
+/// Its loops, and the share of their speed that they should keep. The last two write 24 and 12 MiB.
+const LOOPS: [(&str, f64); 5] =
+    [("spinning", 0.8), ("numeric", 0.8), ("allocating", 0.8), ("sweeping", 0.8), ("scattering", 0.5)];
 
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     Command::new("node").arg("--version").output().context("node is measured: install nodejs")?;
@@ -24,7 +27,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let script = scratch.path().join("loops.js");
     std::fs::write(&script, SCRIPT)?;
     let mut rows = bench.rows();
-    for name in ["spinning", "numeric", "allocating"] {
+    for (name, minimum) in LOOPS {
         bench.say(format!("{NAME}: {name}"));
         let guest = format!("-- node {} {name}", script.display());
         let compared = protected::compare(bench, &guest, bench.size(1, 3), 30)?;
@@ -41,7 +44,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
                 compared.by_cpu_time(),
                 "",
             )
-            .target(Target::AtLeast(0.8))
+            .target(Target::AtLeast(minimum))
             .note(format!("by wall clock {:.2}", compared.by_wall_clock())),
             Row::new(NAME, "  its log", log_bytes_per_s / 1e6, "MB/s"),
             Row::new(NAME, "  execution lag: median", median(&lags), "ms")
