@@ -273,6 +273,7 @@ impl Shadow {
         if changed.is_empty() {
             return;
         }
+        let has_faulted = changed.contains(&self.faulted);
         let (space, mut level3, calls) = (self.space, (u64::MAX, None), &mut self.calls);
         let emptied = self.regions.extract_if(changed.start & !(LARGE_PAGE - 1)..changed.end, |&start, region| {
             if level3.0 != start >> 30 {
@@ -286,6 +287,22 @@ impl Shadow {
             region.rights.iter().all(|&rights| rights == 0)
         });
         emptied.for_each(drop);
+        if has_faulted {
+            self.map_resolved(memory);
+        }
+    }
+
+    /// Maps the page of the guest's last fault if it is writable now, which saves the repeated access a trap.
+    fn map_resolved(&mut self, memory: &Physical) {
+        let (start, index) = (self.faulted & !(LARGE_PAGE - 1), (self.faulted % LARGE_PAGE / PAGE) as usize);
+        // A flush compares only the mapped part of a table.
+        if let Some(region) = self.regions.get_mut(&start).filter(|region| region.mapped.contains(&index))
+            && region.page(memory, self.space, index).is_some_and(|(_, rights)| rights & WRITE != 0)
+        {
+            region.update(memory, self.space, region.level2, &mut self.calls);
+            region.map_run(memory, self.space, index, 0, &mut self.calls);
+            self.faulted = 0;
+        }
     }
 
     /// The guest gets a page fault for this address.

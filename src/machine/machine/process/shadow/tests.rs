@@ -109,6 +109,22 @@ fn a_flush_of_a_range_compares_only_the_regions_that_it_touches() {
     }
 }
 
+#[test]
+fn a_flush_maps_the_page_of_a_fault_only_when_it_has_become_writable() {
+    let ((registers, mut memory), mut shadow, mut stub) = (machine(0x33), Shadow::default(), Stub::default());
+    put(&mut memory, TABLES[2] + 8, LEAVES[0] | ALL_RIGHTS);
+    (0..2).for_each(|index| put(&mut memory, LEAVES[0] + 8 * index, WINDOW | ALL_RIGHTS ^ 2));
+    shadow.flush(&memory, AddressSpace::of(&registers));
+    assert!(shadow.map(&mut memory, WINDOW, Intent::Read));
+    shadow.invalidate(WINDOW);
+    for (rights, is_mapped) in [(ALL_RIGHTS ^ 2, false), (ALL_RIGHTS, true)] {
+        put(&mut memory, LEAVES[0], WINDOW | rights);
+        shadow.flush_range(&memory, WINDOW..WINDOW + PAGE);
+        stub.make(&mut shadow.calls);
+        assert_eq!(stub.0.contains_key(&WINDOW), is_mapped);
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(57), failure_persistence: None, ..Default::default() })]
 
