@@ -29,6 +29,8 @@ mod tls;
 mod key_file;
 mod keys;
 mod local;
+#[cfg(feature = "tls")]
+mod pacing;
 mod program;
 mod released;
 mod socket;

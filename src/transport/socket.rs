@@ -1,9 +1,10 @@
 //! Options of sockets.
 
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::time::Duration;
 
+use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::TcpStream;
 
@@ -13,6 +14,8 @@ use crate::Service;
 const SILENCE: Duration = Duration::from_secs(10);
 /// How long such a peer may leave data unacknowledged.
 const TAKING_TIME: Duration = Duration::from_secs(10);
+/// A larger backlog stays in the process, where urgent messages can pass it. The kernel would take megabytes.
+const MAX_UNSENT_BYTES: u32 = 256 << 10;
 
 /// Sets the options that a service needs.
 pub fn prepare(socket: &TcpStream, service: Service) -> io::Result<()> {
@@ -30,7 +33,19 @@ pub fn prepare(socket: &TcpStream, service: Service) -> io::Result<()> {
         }
         Service::Control | Service::Nbd | Service::ArbiterPeers | Service::ArbiterClients => {}
     }
+    if !socket.peer_addr().is_ok_and(crate::local::is_loopback) {
+        set_option(socket, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES);
+    }
+    // A congested link may drop a heartbeat several times. With TCP's back-off, three losses would be 1.4 s of silence.
+    set_option(socket, libc::IPPROTO_TCP, libc::TCP_THIN_LINEAR_TIMEOUTS, 1);
     socket.set_nodelay(true)
+}
+
+/// Sets an option that only tunes a connection, so the kernel may lack it.
+pub fn set_option(socket: &TcpStream, level: libc::c_int, name: libc::c_int, value: u32) {
+    let length = size_of_val(&value) as libc::socklen_t;
+    // SAFETY: the kernel reads `length` bytes, which `value` has.
+    unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, (&raw const value).cast(), length) };
 }
 
 /// Lets the kernel ask whether the peer's host is still there when a connection has been silent for this long.

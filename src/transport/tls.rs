@@ -25,6 +25,7 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::server::FallibleAccept;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use crate::pacing::Pacer;
 use crate::roster::{self, Roster};
 use crate::{Flaw, Role, Service, Stream, TrustError};
 
@@ -155,9 +156,7 @@ impl Identity {
     pub async fn connect(&self, socket: TcpStream, service: Service) -> io::Result<Stream> {
         let connecting = self.client.connect(server_name(service.server()), buffered(socket, service));
         match connecting.into_fallible().await {
-            Ok(stream) => {
-                Ok(Stream::encrypted(TlsStream { stream: stream.into(), taken: 0, checked: self.roster_changes() }))
-            }
+            Ok(stream) => Ok(Stream::encrypted(TlsStream::new(stream.into(), self.roster_changes()))),
             Err((error, _)) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 Err(io::Error::new(error.kind(), TrustError::Closed))
             }
@@ -315,7 +314,7 @@ impl Handshake {
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<TlsStream>> {
         let checked = ready!(Pin::new(&mut self.0).poll(context));
         Poll::Ready(match checked {
-            Ok(stream) => Ok(TlsStream { stream: stream.into(), taken: 0, checked: self.1 }),
+            Ok(stream) => Ok(TlsStream::new(stream.into(), self.1)),
             Err((error, socket)) => Err(refused(error, socket)),
         })
     }
@@ -328,6 +327,7 @@ pub struct TlsStream {
     taken: usize,
     /// Between the members of a roster: the [`roster::change_count`] at which the peer was last found there.
     checked: Option<u64>,
+    pacer: Pacer,
 }
 
 /// The socket of a connection.
@@ -343,6 +343,10 @@ pub fn peer_has(connection: &TlsStream, role: Role) -> bool {
 }
 
 impl TlsStream {
+    fn new(stream: tokio_rustls::TlsStream<Socket>, checked: Option<u64>) -> Self {
+        TlsStream { stream, taken: 0, checked, pacer: Pacer::default() }
+    }
+
     /// Fails if the peer was removed from the roster. Nothing is read from it or written to it after that.
     fn check_peer(&mut self) -> io::Result<()> {
         let changes = roster::change_count();
@@ -374,6 +378,7 @@ impl TlsStream {
             self.taken = ready!(write(Pin::new(&mut self.stream), context))?;
         }
         ready!(Pin::new(&mut self.stream).poll_flush(context))?;
+        self.pacer.on_written(self.stream.get_ref().0.get_ref(), self.taken);
         Poll::Ready(Ok(std::mem::take(&mut self.taken)))
     }
 }
