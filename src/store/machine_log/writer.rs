@@ -218,7 +218,7 @@ impl Writer {
             Input::Received { from, reply } => self.on_reply(now, from, reply, out),
             Input::Connected(node) => {
                 if let Some(which) = self.position(node) {
-                    self.followers[which].on_failure();
+                    self.followers[which].on_connected();
                     self.send_to(now, which, out);
                 }
             }

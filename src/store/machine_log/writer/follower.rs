@@ -25,6 +25,11 @@ pub struct Follower {
     /// As a spare, it gets no entries before this time, ns.
     paused_until: Option<u64>,
     phase: Phase,
+    /// The sending that a time-out has interrupted. It continues if the node was only slow.
+    overdue: Option<Phase>,
+    /// Entries below this number are sent for the second time, one message after the other. The first copies may still
+    /// be on their way, and a whole window for each time-out would choke a slow link.
+    repeats_below: u64,
     /// When to ask what it has, unless there is progress, ns.
     again_at: u64,
     /// Requests without progress, since the last progress.
@@ -73,6 +78,8 @@ impl Follower {
             is_spare: false,
             paused_until: None,
             phase: Phase::Unknown,
+            overdue: None,
+            repeats_below: 0,
             again_at: 0,
             failures: 0,
             unanswered: 0,
@@ -112,17 +119,17 @@ impl Follower {
     /// Its deadline has passed. Returns whether it has failed: it owes an answer.
     pub fn ask_again(&mut self) -> bool {
         let has_failed = !matches!(&self.phase, Phase::Sending { in_flight, .. } if in_flight.is_empty());
-        if has_failed {
-            self.on_failure();
-        } else {
-            self.phase = Phase::Unknown;
+        self.failures += usize::from(has_failed);
+        let phase = std::mem::replace(&mut self.phase, Phase::Unknown);
+        if has_failed && matches!(phase, Phase::Sending { .. }) {
+            self.overdue = Some(phase);
         }
         has_failed
     }
 
-    /// There was no progress in time, or there is a new connection.
-    pub fn on_failure(&mut self) {
-        self.phase = Phase::Unknown;
+    /// There is a new connection.
+    pub fn on_connected(&mut self) {
+        (self.phase, self.overdue, self.repeats_below) = (Phase::Unknown, None, 0);
         self.failures += 1;
     }
 
@@ -159,9 +166,10 @@ impl Follower {
 
     /// What may be sent.
     pub fn may_be_sent(&self) -> MayBeSent {
+        let window = if self.repeats_below > 0 { 1 } else { MESSAGES_IN_FLIGHT };
         match &self.phase {
             Phase::Unknown => MayBeSent::Question,
-            Phase::Sending { next, in_flight } if in_flight.len() < MESSAGES_IN_FLIGHT => MayBeSent::From(*next),
+            Phase::Sending { next, in_flight } if in_flight.len() < window => MayBeSent::From(*next),
             Phase::Asked | Phase::Full | Phase::Sending { .. } => MayBeSent::Nothing,
         }
     }
@@ -199,6 +207,14 @@ impl Follower {
         if is_progress {
             self.failures = 0;
             self.again_at = now.saturating_add(retry_ns);
+        }
+        match self.overdue.take() {
+            Some(sending) if is_progress => self.phase = sending,
+            Some(Phase::Sending { next, .. }) => self.repeats_below = self.repeats_below.max(next),
+            Some(_) | None => {}
+        }
+        if end >= self.repeats_below {
+            self.repeats_below = 0;
         }
         match &mut self.phase {
             _ if is_full => self.phase = Phase::Full,

@@ -200,3 +200,15 @@ fn a_spare_gets_its_entries_when_the_quorum_is_late_and_takes_the_place_of_a_nod
     store(&mut writer, 1, 2);
     assert_eq!(sent(&append(&mut writer)), ["Append 0 2", "Append 2 2"]);
 }
+
+#[test]
+fn a_slow_node_gets_nothing_twice_and_lost_entries_are_repeated_one_message_at_a_time() {
+    let mut writer = writer(&[0, 1]);
+    for first in 0..4 {
+        on(&mut writer, 0, Input::Appended(Batch { first, count: 1, bytes: vec![0; MESSAGE_BYTES].into() }));
+    }
+    assert!(sent(&on(&mut writer, SETTINGS.retry_ns, Input::Tick)).contains(&"Begin 0".into()));
+    assert_eq!(store(&mut writer, 0, 1), []);
+    assert_eq!(sent(&store(&mut writer, 1, 0)), ["Append 1 0"]);
+    assert_eq!(sent(&store(&mut writer, 1, 1)), ["Append 1 1"]);
+}
