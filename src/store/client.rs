@@ -13,7 +13,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch}
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::catalogue::{CatalogueError, Known, Numbered};
-use crate::chain::client::{Action, Client};
+use crate::chain::client::{Action, Client, FIRST_OTHER_ID};
 use crate::chain::config::NodeId;
 use crate::chain::message::{Consistency, Refusal, Reply, Request, Wish};
 use crate::chain::snapshots::SnapshotError;
@@ -345,6 +345,8 @@ impl Task {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let (mut is_open, mut pulse) = (true, Pulse::default());
+        // The newest change that is done, and since when.
+        let (mut done, mut done_at) = (0, 0);
         while is_open {
             let mut actions = Vec::new();
             tokio::select! {
@@ -363,21 +365,38 @@ impl Task {
                     Answered::Reply(Reply::Refused(ref refusal @ Refusal::Unreadable { node, .. })) => {
                         self.on_unreadable(id, node, refusal);
                     }
-                    Answered::Reply(reply) => self.client.on_reply(boot_clock_ns(), id, reply, &mut actions),
+                    Answered::Reply(reply) => {
+                        let now = boot_clock_ns();
+                        if reply == Reply::Done && done < id && id < FIRST_OTHER_ID {
+                            (done, done_at) = (id, now);
+                        }
+                        self.client.on_reply(now, id, reply, &mut actions);
+                    }
                     Answered::Data(data) => {
                         if self.client.on_data(id) {
                             self.answer(id, Ok(data));
                         }
                     }
                 },
-                () = self.connected.notified() => self.client.on_connection(),
+                () = self.connected.notified() => self.on_connection(),
                 () = pulse.tick(IDLE_TICK) => self.follow_nodes(),
                 _ = ticks.tick(), if self.client.has_work() => {
                     self.follow_nodes();
+                    self.client.on_progress(done, done_at);
                     self.client.on_tick(boot_clock_ns(), &mut actions);
                 }
             }
             is_open &= self.act(actions);
+        }
+    }
+
+    /// Reads from a node on this host cross no link.
+    fn on_connection(&mut self) {
+        self.client.on_connection();
+        if self.local.is_none()
+            && let Some((node, _)) = self.links.iter().find(|(_, link)| link.is_local())
+        {
+            self.client.read_from(*node);
         }
     }
 

@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use lockstep_transport::accept::with_write_timeout;
@@ -45,6 +47,7 @@ pub enum Outgoing<T> {
 pub struct NodeConnection<T> {
     queue: mpsc::UnboundedSender<Outgoing<T>>,
     task: AbortHandle,
+    is_local: Arc<AtomicBool>,
 }
 
 impl<T> Drop for NodeConnection<T> {
@@ -64,8 +67,8 @@ impl<T: Serialize + Send + Sync + 'static> NodeConnection<T> {
         Self::with_overtaking(address, caller, move |answer, _| received(answer), |_| false)
     }
 
-    /// Like [`new`](Self::new). An item for which `overtake` returns true does not wait for an [`Outgoing::Later`].
-    /// `received` also gets the extension of each answer.
+    /// Like [`new`](Self::new). An item for which `overtake` returns true waits neither for an [`Outgoing::Later`] nor for
+    /// a backlog. `received` also gets the extension of each answer.
     pub(crate) fn with_overtaking<R: DeserializeOwned + Send + 'static>(
         address: impl Fn() -> Option<String> + Send + Sync + 'static,
         caller: impl Fn(u64) -> Caller + Send + Sync + 'static,
@@ -73,10 +76,15 @@ impl<T: Serialize + Send + Sync + 'static> NodeConnection<T> {
         overtake: fn(&mut T) -> bool,
     ) -> Self {
         let (queue, mut waiting) = mpsc::unbounded_channel();
+        let is_local = Arc::new(AtomicBool::new(false));
+        let found_local = is_local.clone();
         let keep = async move {
             for attempt in 1.. {
                 let failed = match connect(address()).await {
-                    Ok(stream) => talk(stream, caller(attempt), &mut waiting, &received, overtake).await,
+                    Ok(mut stream) => {
+                        found_local.store(stream.is_within_host(), Relaxed);
+                        talk(stream, caller(attempt), &mut waiting, &received, overtake).await
+                    }
                     Err(error) => Err(error.into()),
                 };
                 if let Err(error) = failed {
@@ -86,7 +94,12 @@ impl<T: Serialize + Send + Sync + 'static> NodeConnection<T> {
                 sleep(PAUSE).await;
             }
         };
-        NodeConnection { queue, task: tokio::spawn(keep).abort_handle() }
+        NodeConnection { queue, task: tokio::spawn(keep).abort_handle(), is_local }
+    }
+
+    /// Whether the node was found on this host.
+    pub(crate) fn is_local(&self) -> bool {
+        self.is_local.load(Relaxed)
     }
 
     /// Sends something after everything that was given before.
@@ -187,18 +200,30 @@ async fn talk<T: Serialize, R: DeserializeOwned>(
             received(answer, extension);
         }
     };
+    let pass_or_hold = |item: Outgoing<T>, buffer: &mut Vec<u8>, held: &mut VecDeque<Outgoing<T>>| match item {
+        Outgoing::Now(mut value) => match overtake(&mut value) {
+            true => put(buffer, &value),
+            false => held.push_back(Outgoing::Now(value)),
+        },
+        Outgoing::Later(_) => held.push_back(item),
+    };
     let writing = async {
         let mut writer = with_write_timeout(writer);
         let mut buffer = Vec::new();
-        // What has arrived behind an item that was not ready.
+        // What has arrived behind an item that was not ready, or behind a backlog.
         let mut held = VecDeque::new();
         put(&mut buffer, &Hello { format: FORMAT, caller });
         loop {
             writer.write_all(&buffer).await?;
+            let has_backlog = buffer.len() >= JOINED;
             buffer.clear();
-            let mut next = if held.is_empty() { waiting.recv().await } else { held.pop_front() };
-            if next.is_none() {
-                return Ok(());
+            while has_backlog && let Ok(arrived) = waiting.try_recv() {
+                pass_or_hold(arrived, &mut buffer, &mut held);
+            }
+            let mut next = held.pop_front();
+            if next.is_none() && buffer.is_empty() {
+                let Some(item) = waiting.recv().await else { return Ok(()) };
+                next = Some(item);
             }
             while let Some(item) = next {
                 match item {
@@ -211,13 +236,7 @@ async fn talk<T: Serialize, R: DeserializeOwned>(
                             value = &mut value => break value.iter().for_each(|value| put(&mut buffer, value)),
                             Some(arrived) = waiting.recv() => arrived,
                         };
-                        match arrived {
-                            Outgoing::Now(mut value) => match overtake(&mut value) {
-                                true => put(&mut buffer, &value),
-                                false => held.push_back(Outgoing::Now(value)),
-                            },
-                            Outgoing::Later(_) => held.push_back(arrived),
-                        }
+                        pass_or_hold(arrived, &mut buffer, &mut held);
                     },
                 }
                 next = if buffer.len() < JOINED { held.pop_front().or_else(|| waiting.try_recv().ok()) } else { None };
@@ -264,5 +283,24 @@ mod tests {
         assert_eq!([next().await, next().await, next().await], [1, 100, 101]);
         ready.send(2).unwrap();
         assert_eq!([next().await, next().await, next().await], [2, 3, 4]);
+    }
+
+    #[tokio::test]
+    async fn an_urgent_item_passes_a_backlog() {
+        let listener = Listener::bind("127.0.0.1:0", Service::Storage).await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let is_urgent = |item: &mut String| item.is_empty();
+        let link = NodeConnection::with_overtaking(
+            move || Some(address.clone()),
+            |_| Caller::State,
+            |(): (), _| (),
+            is_urgent,
+        );
+        [JOINED, JOINED + 1, JOINED + 2, 0].into_iter().for_each(|bytes| link.send(Outgoing::Now("x".repeat(bytes))));
+        let mut stream = Acceptor::new("a test").next(|| listener.accept(), |stream, _| async { Some(stream) }).await;
+        read::<Hello>(&mut stream).await.unwrap();
+        for bytes in [JOINED, 0, JOINED + 1, JOINED + 2] {
+            assert_eq!(read::<String>(&mut stream).await.unwrap().0.len(), bytes);
+        }
     }
 }

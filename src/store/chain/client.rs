@@ -224,6 +224,17 @@ impl Client {
         self.pause_ns = self.retry_ns;
     }
 
+    /// The change `done` was answered for the first time `at` this time. Later ones wait behind it on a slow link, and
+    /// copies would only delay them. So their time-out begins anew, as in TCP.
+    pub(crate) fn on_progress(&mut self, done: u64, at: u64) {
+        for (id, waiting) in self.waiting.range_mut(..FIRST_OTHER_ID) {
+            let awaits_flush = waiting.is_in_series && matches!(waiting.wish, Wish::Change { stable: false, .. });
+            if *id > done || awaits_flush {
+                waiting.sent_at = waiting.sent_at.max(at);
+            }
+        }
+    }
+
     /// Time has passed.
     pub fn on_tick(&mut self, now: u64, out: &mut Vec<Action>) {
         if now < self.tried_at + self.retry_ns {

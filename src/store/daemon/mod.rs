@@ -160,7 +160,7 @@ struct Peer {
 /// A frame, whether its sender has room to spare, and for which writes it has slots.
 type ExtendedFrame = (NodeFrame, bool, crate::blocks::space::Room);
 
-/// Prepares a frame to pass others that wait for a disk. `false`: it must stay behind them.
+/// Prepares a frame to pass others that wait for a disk or a link. `false`: it must stay behind them.
 fn overtake(frame: &mut NodeFrame) -> bool {
     match &mut frame.content {
         Content::Chain(envelope) => envelope.message.overtake(),
