@@ -264,7 +264,7 @@ pub(crate) async fn read_with_raw_extension<T: DeserializeOwned>(
     Ok((value, RawExtension(Bytes::copy_from_slice(&payload[used..])), length))
 }
 
-fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), bincode::error::DecodeError> {
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), bincode::error::DecodeError> {
     bincode::serde::decode_from_slice(bytes, bincode::config::standard().with_limit::<{ 2 * MAX_PAYLOAD }>())
 }
 

@@ -47,6 +47,7 @@ declare! {
     OF_REPLICAS {
         NEW_CHECKPOINTS = "new-checkpoints", "checkpoints on demand";
         EARLY_WRITES = "early-writes", "early writes";
+        LOG_RELAY = "log-relay", "relaying a machine log";
     }
     OF_NODES {
         SNAPSHOT_INCREMENTS = "snapshot-increments", "increments of snapshots";

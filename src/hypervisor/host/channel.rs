@@ -2,6 +2,7 @@
 //! accept at once waits in the outbox, whose size the protocol's window limits.
 
 mod features;
+mod relay;
 
 use std::future::poll_fn;
 use std::io;
@@ -9,7 +10,8 @@ use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker, ready};
 
-use lockstep_machine::log::frame::{self, FrameError, FrameKind};
+use bytes::{Buf, BytesMut};
+use lockstep_machine::log::frame::{self, Frame, FrameError, FrameKind};
 use lockstep_replication::message::{Envelope, Head, Kind, MessageError};
 use lockstep_transport::Stream;
 use lockstep_transport::accept::Acceptor;
@@ -55,7 +57,9 @@ pub struct Connection {
     /// The first `used` bytes of the inbox have been handled, and `filled` bytes have been received; `used <= filled`.
     used: usize,
     filled: usize,
-    outbox: Vec<u8>,
+    outbox: BytesMut,
+    /// See [`take_orders`](Self::take_orders).
+    orders: Vec<Vec<u8>>,
     payload: Vec<u8>,
     /// Messages stay in the outbox until [`arrived`](Self::arrived) sends them, together.
     pub collects: bool,
@@ -119,7 +123,8 @@ impl Connection {
             inbox: Vec::new(),
             used: 0,
             filled: 0,
-            outbox: Vec::new(),
+            outbox: BytesMut::new(),
+            orders: Vec::new(),
             payload: Vec::new(),
             collects: false,
             traffic: Traffic::default(),
@@ -178,7 +183,7 @@ impl Connection {
                 Poll::Pending => break,
             }
         }
-        self.outbox.drain(..sent);
+        self.outbox.advance(sent);
         self.traffic.sent += sent as u64;
         Ok(())
     }
@@ -230,19 +235,28 @@ impl Connection {
     /// The next complete message that was received.
     pub fn next_message(&mut self) -> Result<Option<Envelope>, ChannelError> {
         self.take_announcement()?;
-        let Some((envelope, length)) = decode(&self.inbox[self.used..self.filled])? else { return Ok(None) };
-        self.used += length;
-        Ok(Some(envelope))
+        while let Some((frame, length)) = frame::parse(&self.inbox[self.used..self.filled])? {
+            self.used += length;
+            if (frame.kind, frame.count) != (FrameKind::Hello, relay::ORDER) {
+                return envelope_of(&frame).map(Some);
+            }
+            self.orders.push(frame.payload.to_vec());
+        }
+        Ok(None)
     }
 }
 
 /// The first message in `received` and its length in bytes; `None`: it is not complete.
 pub fn decode(received: &[u8]) -> Result<Option<(Envelope, usize)>, ChannelError> {
     let Some((frame, length)) = frame::parse(received)? else { return Ok(None) };
+    Ok(Some((envelope_of(&frame)?, length)))
+}
+
+fn envelope_of(frame: &Frame<'_>) -> Result<Envelope, ChannelError> {
     let kind =
         Kind::ALL.into_iter().find(|kind| frame_kind(*kind) == frame.kind).ok_or(ChannelError::Kind(frame.kind))?;
     let head = Head { kind, number: frame.number, count: frame.count };
-    Ok(Some((Envelope::decode(head, frame.payload)?, length)))
+    Ok(Envelope::decode(head, frame.payload)?)
 }
 
 /// Accepts connections of backups.

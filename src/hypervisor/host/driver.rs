@@ -229,6 +229,9 @@ where
         while self.next_role.is_none() && !self.messages_wait() {
             let Some(connection) = &mut self.host.connection else { return Ok(()) };
             let next = connection.next_message();
+            for order in connection.take_orders() {
+                self.host.machine_log.iter_mut().for_each(|log| log.relay(&order));
+            }
             if let Ok(Some(Envelope { message: Message::Hello(hello), .. })) = &next {
                 self.host.peer_features = connection.features(hello);
                 self.protocol.set_pairing(self.host.agree_with(hello.role));

@@ -5,6 +5,7 @@ mod coordination;
 mod divergence;
 mod gathering;
 mod horizon;
+mod relay;
 
 use bytes::Bytes;
 use divergence::Divergences;
@@ -64,6 +65,8 @@ pub(super) struct PrimaryRole {
     /// The guest waits, because the machine log is short of room.
     is_slowed: bool,
     divergences: Divergences,
+    /// What the backup is to relay to the machine log's nodes.
+    orders: Option<machine_log::relay::Orders>,
 }
 
 impl PrimaryRole {
@@ -82,6 +85,7 @@ impl PrimaryRole {
             snapshots: None,
             is_slowed: false,
             divergences: Divergences::default(),
+            orders: None,
         }
     }
 }
@@ -292,6 +296,10 @@ impl RoleDriver for Driver<'_> {
                 Ok(())
             }
             event = self.host.next(self.protocol.next_deadline()) => self.on_event(event),
+            order = relay::next_order(&mut self.role.orders) => {
+                self.on_order(&order);
+                Ok(())
+            }
             () = outgoing.ready(), if sends_the_log => self.on_entries(),
             () = outgoing.rest_ends(), if rests => Ok(()),
             sent = source::next(&mut self.role.source), if clear => self.on_transfer(sent),
@@ -411,6 +419,7 @@ impl RoleDriver for Driver<'_> {
         }
         self.coordinate()?;
         self.gather();
+        self.offer_relay();
         // Report which outputs have left through the network. The console does not matter: its clients count bytes, and
         // get missing output from the other host.
         let below = self.host.backends.network.as_ref().map_or(u64::MAX, |port| port.left_below());

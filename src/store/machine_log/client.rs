@@ -4,9 +4,10 @@
 //! appends to it, and learns up to which entry everything is durable.
 
 use super::configuration::{Configuration, Replicas};
-use super::message::{Extent, Reply, Request};
+use super::message::{Extent, Reply, ReplyBody, Request};
 use super::reader::{self, Reader};
 use super::recovery::{self, Recovery};
+use super::relay::{Orders, Router};
 use super::upkeep::Upkeep;
 use super::writer::{self, NodeProgress, Settings, Writer};
 use super::{Addresses, Batch, MAX_BATCH_BYTES, NodeId, Token};
@@ -126,6 +127,13 @@ impl Connections {
         link.send(Outgoing::Now(request));
     }
 
+    /// Whether a backup may relay entries to a node. One that shares its site may be much nearer than the backup.
+    fn may_relay_to(&self, node: NodeId, configuration: &Configuration) -> bool {
+        let site = configuration.members().find(|member| member.node == node).map(|member| &member.site);
+        configuration.members().all(|other| other.node == node || Some(&other.site) != site)
+            && self.links.get(&node).is_some_and(|link| !link.is_local())
+    }
+
     /// Asks the arbiter until it answers. `set`: and sets this configuration.
     fn ask_arbiter(&self, set: Option<Configuration>) {
         let (register, events, log) = (self.access.register.clone(), self.events.clone(), self.access.log);
@@ -230,6 +238,7 @@ pub(super) enum Command {
     Snapshot { start: u64 },
     Prepared { epoch: u64 },
     Change(Replicas),
+    Relay { first: u64, orders: mpsc::UnboundedSender<Vec<u8>> },
 }
 
 /// The log of a running machine. The host appends to it until another host wins the next generation.
@@ -292,6 +301,15 @@ impl MachineLog {
         self.next
     }
 
+    /// A backup gets the entries from `first` on. Returns the orders that must follow them there.
+    #[doc(hidden)]
+    pub fn relay_from(&self, first: u64) -> Orders {
+        let (orders, receiver) = mpsc::unbounded_channel();
+        // Without a writer, there are no orders.
+        let _ = self.commands.send(Command::Relay { first, orders });
+        receiver
+    }
+
     /// What is durable, now and later.
     pub fn progress(&self) -> watch::Receiver<Progress> {
         self.progress.clone()
@@ -317,13 +335,31 @@ async fn write(
     (progress, reports): (watch::Sender<Progress>, watch::Sender<LogState>),
 ) {
     let mut input = writer::Input::Start;
+    let mut router = Router::new(connections.access.log);
     let mut report = interval(REPORT_PAUSE);
     report.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let (mut actions, mut reached) = (Vec::new(), *progress.borrow());
-        writer.on(connections.now(), input, &mut actions);
+        let (now, token) = (connections.now(), writer.token());
+        if let writer::Input::Connected(node) = &input {
+            router.on_connected(*node);
+        } else if let writer::Input::Received { from, reply } = &input
+            && let ReplyBody::Stored { end, .. } = reply.body
+            && reply.token == token
+        {
+            router.on_stored(now, *from, end);
+        }
+        writer.on(now, input, &mut actions);
+        if writer.token() != token {
+            router.on_epoch();
+        }
         for action in actions {
             match action {
+                writer::Action::Send { to, request } if connections.may_relay_to(to, writer.configuration()) => {
+                    if let Some(request) = router.route(now, to, request) {
+                        connections.send(to, request);
+                    }
+                }
                 writer::Action::Send { to, request } => connections.send(to, request),
                 writer::Action::Durable { entries } => reached.durable = Some(entries),
                 writer::Action::Stall => reached.is_stalled = true,
@@ -343,6 +379,10 @@ async fn write(
                 Some(Command::Snapshot { start }) => writer::Input::Snapshot { start },
                 Some(Command::Prepared { epoch }) => writer::Input::Prepared { epoch },
                 Some(Command::Change(replicas)) => writer::Input::Change(replicas),
+                Some(Command::Relay { first, orders }) => {
+                    router.set_backup(first, orders);
+                    writer::Input::Tick
+                }
                 None => return,
             },
             Some(event) = events.recv() => match event {

@@ -17,6 +17,7 @@
 //! | [`files`] | stores the log of a node in files |
 //! | [`server`] | connects nodes with their files and with connections |
 //! | [`client`] | connects recovery, writer and reader with the nodes and with the arbiter |
+//! | `relay` | lets the machine's backup pass bulk entries on to the nodes |
 //! | [`catalogue`] | finds logs in the store's catalogue, and chooses the nodes of new ones |
 //! | [`archive`] | keeps old snapshots and entries in an object store |
 //! | `renewal` | finds the nodes that have begun a new copy of a log after a failed flush |
@@ -43,6 +44,8 @@ pub mod message;
 pub mod node;
 pub mod reader;
 pub mod recovery;
+#[doc(hidden)]
+pub mod relay;
 mod renewal;
 pub mod repair;
 #[cfg(feature = "node")]

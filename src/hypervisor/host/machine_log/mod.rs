@@ -28,6 +28,7 @@ use lockstep_replication::ReleaseOn;
 use lockstep_store::catalogue::Known;
 use lockstep_store::machine_log::client::{Fenced, LogAccess, LogState, MachineLog, Progress};
 use lockstep_store::machine_log::configuration::Replicas;
+use lockstep_store::machine_log::relay::Relay;
 use lockstep_store::machine_log::snapshots::SnapshotRecord;
 use lockstep_store::machine_log::upkeep::Upkeep;
 use lockstep_store::machine_log::writer::{NodeProgress, Settings};
@@ -117,6 +118,7 @@ pub struct HostLog {
     /// When the last recovery began, until somebody has asked how long it took.
     recovering_since: Option<Instant>,
     cut: watch::Sender<cut::Findings>,
+    relay: Relay,
 }
 
 /// How far the recovery of a machine is.
@@ -160,6 +162,7 @@ impl HostLog {
             recovery: watch::Sender::default(),
             recovering_since: None,
             cut: watch::Sender::default(),
+            relay: Relay::default(),
         }
     }
 
@@ -260,7 +263,7 @@ impl HostLog {
     /// This host writes the log from now on. Entries that the nodes lack are appended from those that this host has
     /// received as a backup. Returns the number of the next entry.
     pub fn write(&mut self, log: MachineLog) -> u64 {
-        self.steps = None;
+        (self.steps, self.relay) = (None, Relay::default());
         self.reported = *log.progress().borrow();
         (self.progress, self.state) = (Some(log.progress()), Some(log.state()));
         self.keep(log.upkeep());
@@ -327,6 +330,13 @@ impl HostLog {
         let pause = if self.unsent_bytes < IDLE_BYTES { IDLE_SEND_PAUSE } else { SEND_PAUSE };
         if self.unsent_bytes >= SEND_BYTES || self.unsent_bytes > 0 && self.sent_at.elapsed() >= pause {
             self.send();
+        }
+    }
+
+    /// Passes entries on to a node, as this backup's primary has ordered.
+    pub(super) fn relay(&mut self, order: &[u8]) {
+        if let Some(known) = self.catalogue.known.get() {
+            self.relay.carry_out(order, &self.recent, known);
         }
     }
 
