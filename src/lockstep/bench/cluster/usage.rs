@@ -39,9 +39,11 @@ impl Usage {
         let counters = counters.context("the temporary directory is on no block device: set TMPDIR to a real disk")?;
         let counter = |index: usize| counters.split_whitespace().nth(index)?.parse::<f64>().ok();
         let (sectors, flushes) = counter(6).zip(counter(15)).context("this kernel does not count a disk's flushes")?;
-        let cpu_ms =
-            |computer| cluster.network(computer).processes().into_iter().filter_map(ticks).sum::<f64>() * TICK_MS;
-        Ok(Usage { cpu_ms: std::array::from_fn(cpu_ms), written_bytes: sectors * 512.0, flushes })
+        Ok(Usage {
+            cpu_ms: std::array::from_fn(|computer| cpu_ms(cluster, computer)),
+            written_bytes: sectors * 512.0,
+            flushes,
+        })
     }
 
     /// The processor time of all hosts, in ms.
@@ -59,6 +61,11 @@ impl Usage {
         let (written_bytes, flushes) = (self.written_bytes / count, self.flushes / count);
         Usage { cpu_ms: self.cpu_ms.map(|ms| ms / count), written_bytes, flushes }
     }
+}
+
+/// The processor time that a computer's processes have used so far.
+pub fn cpu_ms(cluster: &Cluster, computer: usize) -> f64 {
+    cluster.network(computer).processes().into_iter().filter_map(ticks).sum::<f64>() * TICK_MS
 }
 
 /// The processor time of a process and of its children that have ended. `None`: it has ended itself.

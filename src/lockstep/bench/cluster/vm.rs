@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use crate::testbed::cluster::{Cluster, HOSTS, OPERATOR};
 use crate::testbed::eventually;
+use crate::testbed::site::NAMES;
 
 /// A line of `lockstep history`.
 #[derive(Clone, Copy, PartialEq, serde::Deserialize)]
@@ -29,6 +30,16 @@ pub fn protected(cluster: &Cluster, name: &str) -> anyhow::Result<Value> {
         let are_protected = vms.iter().all(|vm| vm["condition"] == "protected");
         vms.into_iter().find(|vm| are_protected && vm["name"] == name)
     })
+}
+
+/// The host that runs a protected VM, and the bytes that it has logged.
+pub fn primary(cluster: &Cluster, vm: &str) -> anyhow::Result<(usize, u64)> {
+    let statuses = cluster.lockstep(OPERATOR, ["status", vm, "--json"])?.succeeds()?;
+    let of_primary = |line| {
+        let status = serde_json::from_str::<Value>(line).ok().filter(|status| status["role"] == "primary")?;
+        NAMES.into_iter().position(|name| status["host"] == name).zip(status["log_bytes"].as_u64())
+    };
+    statuses.lines().find_map(of_primary).with_context(|| format!("{vm} is not protected: {statuses}"))
 }
 
 /// The process of a VM's replica on the `host` that its record names.

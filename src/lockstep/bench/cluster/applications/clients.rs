@@ -2,10 +2,11 @@
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 
+use crate::bench::{Bench, pause};
 use crate::testbed::cluster::{Cluster, OPERATOR};
 use crate::testbed::process::Process;
 
@@ -17,9 +18,19 @@ const REPORT: &str = r#"function done(all, latency)
 end
 "#;
 
+/// Lets wrk end after `left` good answers, and fail if its time is over before.
+const COUNT_DOWN: &str = r#"function response(status)
+    if status == 200 then left = left - 1 end
+    if left == 0 then os.exit(0) end
+end
+function done() io.stderr:write("too few answers for the warm-up\n"); os.exit(1) end
+"#;
+const MAX_WARM_UP_SECONDS: u64 = 1200;
+
 /// What clients have seen.
 #[derive(Clone, Copy)]
 pub struct Sample {
+    pub answers: f64,
     /// Answers in a second.
     pub rate: f64,
     pub p99_ms: f64,
@@ -38,6 +49,7 @@ impl Sample {
         let answers = figure("total number of events:")?;
         ensure!(answers > 0.0 && !figure("failed:").is_ok_and(|count| count > 0.0), "requests have failed: {report}");
         Ok(Sample {
+            answers,
             rate: answers / figure("total time:")?,
             p99_ms: figure("99th percentile:")?,
             longest_ms: figure("max:")?,
@@ -79,14 +91,31 @@ impl Clients<'_> {
         if self.page.is_none() { self.sysbench("prepare")?.succeeds().map(drop) } else { Ok(()) }
     }
 
+    /// Has `count` clients make so many `requests` in all. Returns the seconds that this takes.
+    pub fn warm_up(&self, bench: &Bench, count: usize, requests: u32) -> anyhow::Result<f64> {
+        let began = Instant::now();
+        let load = match self.page {
+            Some(page) => self.wrk(page, count, MAX_WARM_UP_SECONDS, &format!("left = {requests}\n{COUNT_DOWN}"))?,
+            None => self.sysbench(&format!("--threads={count} --time=0 --events={requests} run"))?,
+        };
+        while !load.has_ended() && began.elapsed().as_secs() < MAX_WARM_UP_SECONDS {
+            bench.block_on(pause(Duration::from_millis(20)));
+        }
+        load.succeeds().map(|_| began.elapsed().as_secs_f64())
+    }
+
     /// Starts so many. Those of a page may pause before each request.
     pub fn start(&self, count: usize, seconds: u64, pause_ms: Option<u32>) -> anyhow::Result<Process> {
         let Some(page) = self.page else {
             return self.sysbench(&format!("--threads={count} --time={seconds} --percentile=99 run"));
         };
+        let delay = pause_ms.map(|ms| format!("function delay() return {ms} end")).unwrap_or_default();
+        self.wrk(page, count, seconds, &[REPORT, &delay].concat())
+    }
+
+    fn wrk(&self, page: &str, count: usize, seconds: u64, lua: &str) -> anyhow::Result<Process> {
         let script = self.cluster.directory().join(format!("{}.lua", self.server.port())).display().to_string();
-        let pause = pause_ms.map(|ms| format!("function delay() return {ms} end")).unwrap_or_default();
-        std::fs::write(&script, [REPORT, &pause].concat())?;
+        std::fs::write(&script, lua)?;
         let words = format!("wrk -t1 -c{count} -d{seconds} --timeout 60 http://{}{page} -s", self.server);
         self.cluster.start_on(OPERATOR, words.split(' ').chain([&*script]))
     }

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use anyhow::{Context, ensure};
 use nix::sys::signal::{Signal, killpg};
 
-use super::clients::Clients;
+use super::clients::{Clients, Sample};
+use crate::bench::cluster::{usage, vm};
 use crate::bench::{Bench, pause};
 use crate::testbed::cluster::{Cluster, OPERATOR};
 use crate::testbed::process::Process;
@@ -41,6 +42,7 @@ exec taskset --cpu-list 0 chroot . sh -ec "$2""#;
 pub struct Application {
     group: String,
     port: u16,
+    pub warm_up: u32,
     page: Option<String>,
     script: String,
 }
@@ -72,7 +74,15 @@ pub struct Instance<'a> {
     pub clients: Clients<'a>,
     /// From the first line of its script to its first answer.
     pub start_seconds: f64,
+    mode: Mode,
     process: Process,
+}
+
+/// What a request has cost the host that runs the application.
+#[derive(Clone, Copy)]
+pub struct Cost {
+    pub cpu_ms: f64,
+    pub log_bytes: f64,
 }
 
 impl<'a> Instance<'a> {
@@ -104,7 +114,7 @@ impl<'a> Instance<'a> {
         };
         let clients =
             Clients { cluster, server: SocketAddr::new(ip.parse()?, port), page: application.page.as_deref() };
-        let (mut instance, began) = (Instance { clients, start_seconds: 0.0, process }, Instant::now());
+        let (mut instance, began) = (Instance { clients, start_seconds: 0.0, mode, process }, Instant::now());
         let output = || match mode {
             Mode::Native | Mode::Guest => Ok(instance.process.printed() + &instance.process.said().join("\n")),
             Mode::Protected => cluster.lockstep(OPERATOR, ["logs", VM])?.succeeds(),
@@ -118,6 +128,19 @@ impl<'a> Instance<'a> {
         let began = output()?.lines().find_map(|line| line.strip_prefix("began ")?.trim().parse::<f64>().ok());
         instance.start_seconds = answered - began.context("the script has not said when it began")?;
         instance.clients.prepare().map(|()| instance)
+    }
+
+    /// Puts it under the load of so many clients.
+    pub fn measure(&self, clients: usize, seconds: u64) -> anyhow::Result<(Sample, Cost)> {
+        let cluster = self.clients.cluster;
+        let runner = || if self.mode == Mode::Protected { vm::primary(cluster, VM) } else { Ok((0, 0)) };
+        let (host, logged_before) = runner()?;
+        let before_ms = usage::cpu_ms(cluster, host);
+        let sample = Sample::of(self.clients.start(clients, seconds, None)?)?;
+        let cpu_ms = (usage::cpu_ms(cluster, host) - before_ms) / sample.answers;
+        let (host_after, logged) = runner()?;
+        ensure!(host_after == host && logged >= logged_before, "the VM has failed over under load");
+        Ok((sample, Cost { cpu_ms, log_bytes: (logged - logged_before) as f64 / sample.answers }))
     }
 }
 

@@ -10,7 +10,7 @@ use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
 
 use self::clients::Sample;
-use self::instance::{Application, Instance, Mode, VM, applications};
+use self::instance::{Application, Cost, Instance, Mode, VM, applications};
 use super::vm;
 use crate::bench::report::{Row, Target};
 use crate::bench::statistics::{largest, median};
@@ -39,29 +39,31 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     Ok(rows.into())
 }
 
-fn measure(bench: &Bench, application @ (name, _): (&str, &Application)) -> anyhow::Result<[Row; 4]> {
+fn measure(bench: &Bench, application @ (name, settings): (&str, &Application)) -> anyhow::Result<[Row; 7]> {
     let cluster = &Cluster::start()?;
     let start = |mode| Instance::start(bench, cluster, application, mode);
     let all = [start(Mode::Native)?, start(Mode::Guest)?, start(Mode::Protected)?];
+    let mut warm_ups = [0.0; 3];
+    for (instance, seconds) in all.iter().zip(&mut warm_ups) {
+        bench.say(format!("{name} warms up"));
+        *seconds = instance.clients.warm_up(bench, CLIENTS, settings.warm_up).with_context(|| name.to_owned())?;
+    }
     let ((times, seconds), mut samples) = (bench.size((3, 4), (5, 10)), [(); 3].map(|()| Vec::new()));
-    for time in 0..=times {
+    for time in 1..=times {
         for (instance, samples) in all.iter().zip(&mut samples) {
             bench.say(format!("{name} under load, {time} of {times}"));
-            let sample = Sample::of(instance.clients.start(CLIENTS, seconds, None)?);
-            // The first load only warms it up.
-            if time > 0 {
-                samples.push(sample.with_context(|| name.to_owned())?);
-            }
+            samples.push(instance.measure(CLIENTS, seconds).with_context(|| name.to_owned())?);
         }
     }
-    let of = |figure: fn(&Sample) -> f64, summary: fn(&[f64]) -> f64| {
+    let of = |figure: fn(&(Sample, Cost)) -> f64, summary: fn(&[f64]) -> f64| {
         samples.each_ref().map(|samples| summary(&Vec::from_iter(samples.iter().map(figure))))
     };
     let note = |[native, guest, cluster]: [f64; 3], unit| {
         format!("native {native:.1}, guest {guest:.1}, cluster {cluster:.1} {unit}")
     };
-    let (starts, rates) = (all.each_ref().map(|instance| instance.start_seconds), of(|it| it.rate, median));
-    let (p99, longest) = (of(|it| it.p99_ms, median), of(|it| it.longest_ms, largest));
+    let (starts, rates) = (all.each_ref().map(|instance| instance.start_seconds), of(|(it, _)| it.rate, median));
+    let (p99, longest) = (of(|(it, _)| it.p99_ms, median), of(|(it, _)| it.longest_ms, largest));
+    let (cpu_us, log_bytes) = (of(|(_, it)| it.cpu_ms * 1e3, median), of(|(_, it)| it.log_bytes, median));
     Ok([
         Row::new(NAME, format!("{name}, start to first answer: guest / native"), starts[1] / starts[0], "")
             .target(Target::AtMost(2.0))
@@ -71,6 +73,11 @@ fn measure(bench: &Bench, application @ (name, _): (&str, &Application)) -> anyh
             .note(note(rates, "a second")),
         Row::new(NAME, "  99th percentile in the cluster", p99[2], "ms").note(note(p99, "ms")),
         Row::new(NAME, "  longest wait in the cluster", longest[2], "ms").note(note(longest, "ms")),
+        Row::new(NAME, format!("  warm-up of {} requests in the cluster", settings.warm_up), warm_ups[2], "s")
+            .note(note(warm_ups, "s")),
+        Row::new(NAME, "  processor time for a request: primary's host / native", cpu_us[2] / cpu_us[0], "")
+            .note(note(cpu_us, "µs")),
+        Row::new(NAME, "  log for a request", log_bytes[2] / 1e3, "kB"),
     ])
 }
 
