@@ -31,6 +31,7 @@ mod predictions;
 mod recovery;
 mod reference;
 mod sick_hosts;
+mod slow_link;
 mod space;
 mod systemd;
 mod terminal;

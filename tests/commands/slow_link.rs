@@ -1,0 +1,98 @@
+//! Tests that bulk data on a slow link costs no VM its primary or its backup, and no volume a copy.
+//! `scripts/campaign link` sets the variables for other links and more data.
+
+use std::time::Instant;
+
+use serde_json::{Value, json};
+use support::computers::Computers;
+use support::registry::{Image, Registry};
+use support::{count_from, eventually};
+
+const HOSTS: [&str; 3] = ["a", "b", "c"];
+const MEMORY_MIB: u64 = 300;
+/// More is read in several passes. The guest cannot cache such a file.
+const MAX_FILE_MIB: u64 = 512;
+
+struct Site(Computers);
+
+impl Site {
+    #[track_caller]
+    fn ask(&self, command: &str) -> Vec<Value> {
+        let output = self.0.run("you", &format!("lockstep {command} --json 2>/dev/null"));
+        output.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+    }
+
+    /// Limits both directions of each host's link.
+    fn throttle(&self, mbit_per_s: u64, queue_ms: u64) {
+        let bucket = format!("root tbf rate {mbit_per_s}mbit burst 128kb latency {queue_ms}ms");
+        for host in HOSTS {
+            self.0.run(host, &format!("tc qdisc replace dev eth0 {bucket}"));
+            self.0.on_router(&format!("tc qdisc replace dev {host}-eth0 {bucket}"));
+        }
+    }
+
+    /// The generations of both VMs once they are protected, and the volume's epoch. Each loss raises one of them.
+    #[track_caller]
+    fn generations(&self) -> [u64; 3] {
+        let is_protected = |vm: &Value| vm["condition"] == "protected";
+        let vms =
+            eventually("the VMs are protected", || Some(self.ask("vms")).filter(|it| it.iter().all(is_protected)));
+        let volume = self.ask("volume status data");
+        [&vms[0]["generation"], &vms[1]["generation"], &volume[0]["volume"]["chain"]["epoch"]]
+            .map(|it| it.as_u64().unwrap())
+    }
+
+    fn sent_mib(&self) -> u64 {
+        self.0.run("a", "awk '/eth0/ { print $10 }' /proc/net/dev").trim().parse::<u64>().unwrap() >> 20
+    }
+
+    /// Runs a command that may replace so many of `bulk`'s backups. Returns its output, and the MiB that `a` has sent.
+    #[track_caller]
+    fn survives(&self, command: &str, new_backups: u64) -> (String, u64) {
+        let ([bulk, other, epoch], before, began) = (self.generations(), self.sent_mib(), Instant::now());
+        let output = self.0.run("you", command);
+        let (took, after) = (began.elapsed(), self.generations());
+        let sent = self.sent_mib() - before;
+        println!("{sent} MiB sent in {took:.1?}: {command}");
+        assert_eq!(
+            after,
+            [bulk + new_backups, other, epoch],
+            "{}",
+            self.0.run("you", "lockstep events bulk; lockstep events other")
+        );
+        (output, sent)
+    }
+}
+
+#[test]
+fn writes_reads_and_a_transfer_cost_no_replica() {
+    let total_mib = count_from("LOCKSTEP_FILL_MIB", 24);
+    let file_mib = total_mib.min(MAX_FILE_MIB);
+    let registry = Registry::start();
+    let script = "trap exit TERM; while sleep 0.2; do echo alive; done";
+    registry.push("talker:1", &Image::busybox(json!({ "Cmd": ["/bin/sh", "-c", script] })));
+    let mut site = Site(Computers::cluster(&["a", "b", "c", "you"], 3));
+    site.0.reach_registry("you", &registry);
+    for vm in ["bulk -v data:/data --primary a --backup b", "other --primary b --backup a"] {
+        site.0.run("you", &format!("lockstep protect {vm} -m {MEMORY_MIB} talker:1"));
+    }
+    site.throttle(count_from("LOCKSTEP_MBIT", 100), count_from("LOCKSTEP_QUEUE_MS", 500));
+
+    let write = format!("dd if=/dev/urandom bs=1M count={file_mib} 2>/dev/null | tee /data/file | md5sum; sync");
+    let (digest, _) = site.survives(&format!("lockstep exec bulk -- sh -ec '{write}'"), 0);
+
+    // This empties its cache.
+    site.0.run("you", "lockstep restart bulk");
+    site.generations();
+    site.0.run("you", "lockstep place bulk --primary a --backup b");
+    let read = "lockstep exec bulk -- sh -c 'md5sum </data/file'";
+    for _ in 0..total_mib.div_ceil(file_mib) {
+        let (output, sent_mib) = site.survives(read, 0);
+        assert_eq!(output, digest);
+        assert!(sent_mib >= file_mib / 2, "the file was cached");
+    }
+
+    // The file is now in its memory.
+    site.survives("lockstep place bulk --backup c", 1);
+    assert_eq!(site.survives(read, 0).0, digest);
+}
