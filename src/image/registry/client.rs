@@ -8,17 +8,14 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, ensure};
 use serde::Deserialize;
 use ureq::http::Uri;
-use ureq::unversioned::resolver::DefaultResolver;
-use ureq::unversioned::transport::{ConnectProxyConnector, Connector, TcpConnector};
 use ureq::{Agent, Body};
 
 use super::challenge::Challenge;
-use super::forward::Forward;
 use super::login::{self, Login};
 use super::retry::Failure;
 use super::settings::{Endpoint, Security, is_loopback};
 use super::tls::Tls;
-use super::{Progress, Report, proxy};
+use super::{Progress, Report, agent, proxy};
 use crate::oci::{Digest, printable};
 use crate::reference::Version;
 
@@ -58,18 +55,14 @@ struct Get<'a> {
 
 impl<'a> Client<'a> {
     pub(super) fn new(endpoint: Endpoint, repository: &'a str, report: Report<'a>) -> anyhow::Result<Self> {
-        let config = Agent::config_builder()
-            .user_agent(concat!("lockstep/", env!("CARGO_PKG_VERSION")))
-            .http_status_as_error(false)
-            .max_redirects(0)
-            .proxy(None)
+        let config = agent::config()
             .timeout_connect(Some(PATIENCE))
             .timeout_recv_response(Some(2 * PATIENCE))
             .timeout_per_read(Some(PATIENCE))
             .timeout_per_write(Some(PATIENCE))
             .build();
-        let plain = Forward(config.clone()).chain(ConnectProxyConnector::default()).chain(TcpConnector::default());
-        let agent = Agent::with_parts(config, plain.chain(Tls::of(&endpoint)?), DefaultResolver::default());
+        let tls = Tls::new(endpoint.certificate_directories(), endpoint.security == Security::Insecure)?;
+        let agent = agent::new(config.clone(), config, tls);
         let at = |scheme| format!("{scheme}://{}{}/v2/", endpoint.host, endpoint.path);
         let base = match endpoint.security {
             Security::Verified => at("https"),

@@ -2,6 +2,7 @@
 //!
 //! Source: the OCI Distribution Specification 1.1, and the token authentication of Docker's registry.
 
+mod agent;
 mod blobs;
 mod challenge;
 mod client;
@@ -17,6 +18,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 
+#[doc(hidden)]
+pub use self::agent::agent_for;
 pub use self::challenge::Challenge;
 use self::client::Client;
 use self::hash::Hasher;

@@ -21,17 +21,15 @@ use ureq::unversioned::transport::{
     Buffers, ConnectionDetails, Connector, Either, LazyBuffers, NextTimeout, Transport, TransportAdapter,
 };
 
-use super::settings::{Endpoint, Security};
-
 /// Adds TLS to the connections whose URL asks for it.
 #[derive(Debug)]
 pub(super) struct Tls(Arc<ClientConfig>);
 
 impl Tls {
-    /// Trusts the system's authorities, and those in `certs.d/HOST/*.crt`. `*.cert` and `*.key` there are the client's.
-    pub(super) fn of(endpoint: &Endpoint) -> anyhow::Result<Self> {
+    /// Trusts the system's authorities, and `*.crt` in the directories. `*.cert` and `*.key` there are the client's.
+    pub(super) fn new(directories: impl Iterator<Item = PathBuf>, is_insecure: bool) -> anyhow::Result<Self> {
         let (mut trusted, mut own) = (rustls_native_certs::load_native_certs().certs, None::<PathBuf>);
-        for file in endpoint.certificate_directories().filter_map(|directory| fs::read_dir(directory).ok()).flatten() {
+        for file in directories.filter_map(|directory| fs::read_dir(directory).ok()).flatten() {
             let file = file?.path();
             match file.extension().and_then(|kind| kind.to_str()) {
                 Some("crt") => trusted.extend(certificates(&file)?),
@@ -43,8 +41,7 @@ impl Tls {
         let provider = rustls::crypto::ring::default_provider();
         let mut authorities = RootCertStore::empty();
         authorities.add_parsable_certificates(trusted.iter().cloned());
-        let (algorithms, is_insecure) =
-            (provider.signature_verification_algorithms, endpoint.security == Security::Insecure);
+        let algorithms = provider.signature_verification_algorithms;
         let config = ClientConfig::builder_with_provider(provider.into())
             .with_safe_default_protocol_versions()?
             .dangerous()
