@@ -15,6 +15,7 @@
 //! | [`operations`] | protects, stops and updates VMs, reads their logs, and makes volumes and networks |
 //! | `membership` | how hosts join and leave, and the daemon that runs a host's arbiter and agent |
 //! | [`health`] | says what is wrong now, and what the next loss would stop |
+//! | `notifications` | tells the operator of failovers and findings |
 //! | `upgrade` | replaces the processes of an earlier version, one by one |
 //! | `docker_api` | answers at a service's `docker.sock` |
 //! | `compose` | runs the services of a Compose project as VMs |
@@ -42,6 +43,9 @@ pub mod launch_settings;
 pub mod local_system;
 #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
 pub mod membership;
+#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+#[doc(hidden)]
+pub mod notifications;
 pub mod operations;
 #[doc(hidden)]
 pub mod prune;

@@ -3,14 +3,14 @@
 use std::fmt;
 
 use lockstep_hypervisor::status::space::Shortage;
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
 
 use super::progress::Stall;
 use super::survival::Harm;
 use crate::local_system::report::{DiskFault, Service};
 
 /// How severe a problem is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// Everything works, with all its redundancy.

@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::local::{self, AGENT_OPTIONS, DATA, MEMBER_PORT, Membership, PEER_PORT, VM_PORTS};
+use super::notifier::{self, Notifier};
 use super::port::{self, News};
 use super::record::Arbiters;
 use super::reporter::Reporter;
@@ -74,6 +75,7 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
     task::spawn(port::serve(listener, for_newcomers.clone(), reporter.clone()));
     let arbiter = Process::new(Service::Arbiter, &reporter);
     let mut processes = Processes { arbiter, agent: Process::new(Service::Agent, &reporter) };
+    let (mut notifier, notifications) = (Notifier::new(), watch::Sender::new(notifier::cached_settings()));
     let work = async {
         if !catch_up(&me.id).await {
             return anyhow::Ok(End::Removed);
@@ -88,6 +90,7 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
             () = processes.keep(&me.id, me.roster.clone()) => {}
             () = tend(&arbiters, &me.id) => {}
             () = hear_of_removal(&me.id) => {}
+            () = notifier::follow(&arbiters.sessions, &notifications) => {}
             () = announced => {}
         }
         Ok(End::Removed)
@@ -96,7 +99,9 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
         end = work => end,
         _ = stopped => Ok(End::Stopped),
         () = recovery() => Ok(End::SteppedAside),
+        never = notifier.keep(notifications.subscribe()) => match never {},
     };
+    notifier.stop().await;
     let end = if matches!(end, Ok(End::Stopped)) && shutdown::has_begun().await { Ok(End::ShutDown) } else { end };
     // Hosts that shut down at the same time need a witness's arbiter. An agent waits for them itself.
     if let (Ok(End::ShutDown), false, Some(arbiters)) = (&end, processes.agent.supervised.runs(), for_newcomers.get()) {

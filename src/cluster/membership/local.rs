@@ -30,6 +30,8 @@ pub const DATA: &str = "/var/lib/lockstep/cluster";
 pub const DATA_ID: &str = "data-id";
 /// The administrator's options for the agent.
 pub const AGENT_OPTIONS: &str = "/etc/lockstep/agent.toml";
+/// The administrator's program for notifications.
+pub const NOTIFY_OPTIONS: &str = "/etc/lockstep/notify.toml";
 /// The variable by which a process knows that a member's daemon has started it.
 pub const MEMBER_VARIABLE: &str = "LOCKSTEP_MEMBER";
 /// The daemon locks this file.
@@ -64,6 +66,11 @@ pub fn keys_path() -> PathBuf {
 /// The copy of [`DATA_ID`].
 pub fn data_id_path() -> PathBuf {
     keys_path().with_file_name(DATA_ID)
+}
+
+/// This machine's copy of the settings of notifications.
+pub fn notifications_path() -> PathBuf {
+    keys_path().with_file_name("notifications.json")
 }
 
 /// This process's keys. `None`: there are none yet.
@@ -139,9 +146,9 @@ pub fn awaited_address(roster: &Roster, id: &str) -> Option<String> {
     })
 }
 
-/// Deletes this computer's keys and its copy of the roster.
+/// Deletes this computer's keys and its copies of the cluster's records.
 pub fn forget_cluster() -> anyhow::Result<()> {
-    for path in [roster::path(), keys_path(), data_id_path()] {
+    for path in [roster::path(), keys_path(), data_id_path(), notifications_path()] {
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 return Err(error).with_context(|| format!("cannot delete {}", path.display()));

@@ -10,6 +10,7 @@
 //! | `record` | the roster and the tokens, at the arbiters |
 //! | `connection` | connects to other machines, with a time limit |
 //! | `reporter` | what a daemon observes of its disk and its children |
+//! | `notifier` | runs the process that sends notifications |
 //! | `port` | a daemon's port, for newcomers and for members that missed a change |
 //! | `tasks` | what members can ask of a daemon |
 //! | `daemon_reports` | asks all daemons for their reports |
@@ -29,6 +30,7 @@ mod daemon_reports;
 mod data;
 pub mod join;
 mod local;
+mod notifier;
 mod port;
 #[doc(hidden)]
 pub mod readdress;
@@ -45,6 +47,7 @@ mod unit;
 use lockstep_transport::enrolment::Token;
 
 pub(crate) use self::daemon_reports::{OwnCluster, ask_daemons};
+pub(crate) use self::local::{DATA, Membership, NOTIFY_OPTIONS};
 pub use self::service::start;
 #[doc(hidden)]
 pub use self::service::{accept_new_disk, obstacle};

@@ -40,9 +40,7 @@ use super::tasks::Task;
 use crate::local_system::report::{DISK_PATIENCE, HostReport};
 
 /// The version of these messages.
-const VERSION: u32 = 3;
-/// The first version with [tasks](Task).
-const HAS_TASKS: u32 = 3;
+const VERSION: u32 = 4;
 
 const MAGIC: &[u8; 8] = b"lockstep";
 const BY_TOKEN: u8 = b't';
@@ -368,7 +366,8 @@ pub async fn ask_for_report(Greeted { mut stream, version }: Greeted) -> Option<
 pub async fn request(address: IpAddr, id: &str, task: Task) -> anyhow::Result<bool> {
     let Greeted { mut stream, version } =
         greet((address, MEMBER_PORT), id).await?.1.context("these keys were removed")?;
-    ensure!(version >= HAS_TASKS, "its daemon is older than 0.6: install the new program, and restart its unit");
+    let (needed, release) = task.since();
+    ensure!(version >= needed, "its daemon is older than {release}: install the new program, and restart its unit");
     send(&mut stream, &Ok(Versioned::to(version, Request::Task { task }))).await?;
     timeout(APPLICATION_TIME, receive(&mut stream)).await.context("no answer")?
 }

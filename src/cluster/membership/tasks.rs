@@ -8,8 +8,10 @@ use lockstep_transport::roster::{self, Roster};
 use serde::{Deserialize, Serialize};
 
 use super::local::{self, DATA, Membership};
+use super::notifier;
 use crate::agent::process_table::running_command;
 use crate::local_system::supervisor::is_installed;
+use crate::records::notifications::Settings;
 
 /// A process that outlives the agent, and belongs to no VM.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -31,9 +33,21 @@ pub enum Task {
     IsOutdated(Server),
     /// End this process, so that the agent starts the installed program. Did it run?
     Restart(Server),
+    /// Send a test with these settings. Did this machine's own program get it?
+    TestNotifier(Box<Settings>),
+    /// Start or end the notifier, if this machine's own settings have changed.
+    ReloadNotifier,
 }
 
 impl Task {
+    /// The first version of the port that has it, and that version's release.
+    pub(super) fn since(&self) -> (u32, &'static str) {
+        match self {
+            Task::Identify(..) | Task::Adopt(_) | Task::IsOutdated(_) | Task::Restart(_) => (3, "0.6"),
+            Task::TestNotifier(_) | Task::ReloadNotifier => (4, "0.7"),
+        }
+    }
+
     pub(super) async fn carry_out(self) -> anyhow::Result<bool> {
         let process = |server| {
             let command = match server {
@@ -58,6 +72,11 @@ impl Task {
                 process(server).is_some_and(|it| !is_installed(format!("/proc/{}/exe", it.pid).as_ref()))
             }
             Task::Restart(server) => process(server).inspect(|it| it.terminate()).is_some(),
+            Task::TestNotifier(settings) => notifier::test(&settings).await?,
+            Task::ReloadNotifier => {
+                notifier::RELOAD.notify_one();
+                true
+            }
         })
     }
 }

@@ -11,6 +11,9 @@
 //! ROOT/directories             whose directory each of Compose's volumes keeps (the same)
 //! ROOT/listings                what the Docker API shows of Compose's services (the same)
 //! ROOT/known-hosts             the processor, release and labels that each member's agent had last (the same)
+//! ROOT/notifications           where notifications go (the same)
+//! ROOT/notified                what was sent there, and what is still to be sent (the same)
+//! ROOT/notifiers/ID-SEQUENCE   the queue of the machines that can send them (ephemeral)
 //! ROOT/hosts/HOST              a host whose agent runs (ephemeral; a JSON record)
 //! ROOT/reservations/HOST       changes with every placement on a host, so that two agents cannot place there at once
 //!                              without noticing (persistent)
@@ -28,6 +31,7 @@
 //! | [`history`] | the events of a VM |
 //! | `table` | reads and changes a record with one row for each VM or volume |
 //! | `listings` | the labels, networks and ports of Compose's services |
+//! | `notifications` | the settings of `cluster notify` |
 //! | [`publication`] | keeps a record in the ensemble while its process runs |
 //! | [`replica_entry`] | does so for a primary or a backup |
 
@@ -35,6 +39,8 @@ mod documents;
 pub mod history;
 #[cfg(feature = "arbiter")]
 pub(crate) mod listings;
+#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+pub(crate) mod notifications;
 pub mod paths;
 pub mod placement;
 pub mod publication;

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use tokio::task::spawn_blocking;
 
 /// Just below what an arbiter takes in one request.
-const MAX_BYTES: usize = 1_000_000;
+pub(crate) const MAX_BYTES: usize = 1_000_000;
 
 /// Rows of the type `V`, by keys of the type `K`.
 pub(crate) struct Table<K, V> {

@@ -1,4 +1,5 @@
-//! Takes the values of a guest's environment out of this process's command line, which every user of the host can read.
+//! Takes the values of a guest's environment, and the URLs of notifications, out of this process's command line, which
+//! every user of the host can read.
 
 use std::ffi::OsString;
 use std::ops::Range;
@@ -30,8 +31,12 @@ fn place() -> Option<Range<usize>> {
 
 /// Overwrites the values in a command line whose words end with zeros.
 fn hide(line: &mut [u8]) {
-    let mut is_variable = false;
+    let (mut is_variable, mut has_secret_urls) = (false, false);
     for word in line.split_mut(|&byte| byte == 0) {
+        has_secret_urls |= *word == *b"notify";
+        if has_secret_urls && let Some(at) = word.windows(3).position(|part| part == b"://") {
+            word[at + 3..].fill(b'*');
+        }
         // Short options may be joined, and be followed by a value: `-ite NAME=VALUE`, `-eNAME=VALUE`.
         let letters = word.strip_prefix(b"-").unwrap_or_default().iter().take_while(|byte| byte.is_ascii_alphabetic());
         let short = letters.copied().position(|letter| letter == b'e').map(|at| at + 2);
@@ -49,6 +54,13 @@ fn hide(line: &mut [u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_urls_of_notifications_are_hidden() {
+        let mut line = *b"cluster\0notify\0https://a/b\0--ping=http://c";
+        hide(&mut line);
+        assert_eq!(line, *b"cluster\0notify\0https://***\0--ping=http://*");
+    }
 
     #[test]
     fn values_are_hidden_however_the_option_is_written() {

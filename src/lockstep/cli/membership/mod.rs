@@ -1,5 +1,6 @@
 //! `lockstep cluster`: makes a cluster, and changes its members.
 
+mod notify;
 mod recover;
 mod status;
 
@@ -10,6 +11,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use lockstep_cluster::membership::join::{self, Newcomer};
 use lockstep_cluster::membership::{self, remove};
+use lockstep_cluster::notifications::notifier;
 use lockstep_hypervisor::units;
 
 use super::print;
@@ -79,6 +81,19 @@ enum ClusterCommand {
         /// Exit with status 1 if something does not work, or has less redundancy than it is set up to have
         #[arg(long)]
         check: bool,
+    },
+    /// Send failovers, problems and their ends to a URL, beginning with a test
+    ///
+    /// The hosts send, so they must reach the URL. Nothing changes if the test fails, and settings that you do not name
+    /// stay. Without arguments, it shows the settings, and what could not be delivered. A host with a `command` in
+    /// /etc/lockstep/notify.toml runs that instead.
+    Notify(notify::NotifyArgs),
+    /// The process that sends notifications, which a host's daemon starts
+    #[command(hide = true)]
+    Notifier {
+        /// Only send a test
+        #[arg(long)]
+        test: bool,
     },
     /// Move a host's VMs, data and arbiter to the others, and revoke its keys. The host may be dead
     ///
@@ -187,6 +202,9 @@ pub fn run(args: ClusterCommandArgs) -> anyhow::Result<ExitCode> {
         ClusterCommand::Readdress { changes } => membership::readdress::run(&changes)?,
         ClusterCommand::Upgrade { published_ports } => lockstep_cluster::upgrade::run(published_ports)?,
         ClusterCommand::Status { json, check } => return status::run(json, check),
+        ClusterCommand::Notify(args) => return notify::run(args),
+        ClusterCommand::Notifier { test: true } => notifier::test()?,
+        ClusterCommand::Notifier { test: false } => notifier::run()?,
         ClusterCommand::Remove { name, cancel } => remove::run(&name, cancel)?,
         ClusterCommand::Recover(args) => recover::run(&args)?,
     }

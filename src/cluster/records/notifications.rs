@@ -1,0 +1,165 @@
+//! The settings of `lockstep cluster notify`.
+
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use lockstep_arbiter::zookeeper::Sessions;
+use serde::{Deserialize, Serialize};
+use ureq::http::Uri;
+
+const DEFAULT_INTERVAL_S: u64 = 30;
+pub(crate) const MAX_INTERVAL_S: u64 = 3600;
+const MAX_URL_BYTES: usize = 2000;
+
+/// Where a cluster sends its notifications.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Settings {
+    pub url: Option<SecretUrl>,
+    pub format: Format,
+    /// The dead man's switch.
+    pub ping: Option<SecretUrl>,
+    pub interval_s: Option<u64>,
+}
+
+impl Settings {
+    /// Their node at the arbiters.
+    pub fn path(sessions: &Sessions) -> String {
+        format!("{}/notifications", sessions.root())
+    }
+
+    /// The time between two checks of the cluster.
+    pub fn interval(&self) -> Duration {
+        Duration::from_secs(self.interval_s.unwrap_or(DEFAULT_INTERVAL_S).clamp(1, MAX_INTERVAL_S))
+    }
+}
+
+/// What a receiver expects.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Format {
+    /// Text, with ntfy's headers.
+    Ntfy,
+    /// That of Slack's incoming webhooks.
+    Slack,
+    /// lockstep's own.
+    #[default]
+    #[serde(other)]
+    Json,
+}
+
+impl Format {
+    /// The one that the server's name suggests.
+    pub(crate) fn of(url: &SecretUrl) -> Self {
+        match url.0.host().unwrap_or_default().to_ascii_lowercase().as_str() {
+            "hooks.slack.com" => Format::Slack,
+            host if host.split('.').any(|label| label == "ntfy") => Format::Ntfy,
+            _ => Format::Json,
+        }
+    }
+}
+
+impl FromStr for Format {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let mut all = [Format::Ntfy, Format::Slack, Format::Json].into_iter();
+        all.find(|format| format.to_string().eq_ignore_ascii_case(text)).ok_or("write ntfy, slack or json")
+    }
+}
+
+impl fmt::Display for Format {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Format::Ntfy => "ntfy",
+            Format::Slack => "slack",
+            Format::Json => "json",
+        })
+    }
+}
+
+/// A URL of which only the server is ever shown. No error quotes it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct SecretUrl(Uri);
+
+impl SecretUrl {
+    pub(crate) fn expose(&self) -> &Uri {
+        &self.0
+    }
+
+    /// `USER:PASSWORD`, percent-encoded.
+    pub(crate) fn login(&self) -> Option<&str> {
+        Some(self.0.authority()?.as_str().rsplit_once('@')?.0)
+    }
+
+    /// `HOST[:PORT]`
+    fn server(&self) -> &str {
+        self.0.authority().and_then(|all| all.as_str().rsplit('@').next()).unwrap_or_default()
+    }
+}
+
+impl TryFrom<String> for SecretUrl {
+    type Error = anyhow::Error;
+
+    fn try_from(text: String) -> anyhow::Result<Self> {
+        const INVALID: &str = "the URL is invalid: check its server and port, and percent-encode special characters";
+        let text = text.trim_start_matches('\u{feff}').trim();
+        ensure!(text.len() <= MAX_URL_BYTES, "the URL is longer than {MAX_URL_BYTES} bytes");
+        let Some(("http" | "https", _)) = text.to_ascii_lowercase().split_once("://") else {
+            bail!("the URL must begin with https:// or http://")
+        };
+        let url = SecretUrl(text.parse().ok().filter(|_| text.is_ascii() && !text.contains('#')).context(INVALID)?);
+        // With a `/` in its password, the login would pass for the server.
+        let host = url.0.host().unwrap_or_default();
+        ensure!(!host.is_empty() && (url.server() == host || url.0.port().is_some()), INVALID);
+        Ok(url)
+    }
+}
+
+impl From<SecretUrl> for String {
+    fn from(url: SecretUrl) -> String {
+        url.0.to_string()
+    }
+}
+
+impl fmt::Display for SecretUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}://{}/***", self.0.scheme_str().unwrap_or_default(), self.server())
+    }
+}
+
+impl fmt::Debug for SecretUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_is_shown_and_refused_without_its_secret() {
+        for (text, shown, format) in [
+            ("\u{feff}https://ntfy.sh/secret\r\n", "https://ntfy.sh/***", Format::Ntfy),
+            ("HTTPS://hooks.slack.com/services/secret", "https://hooks.slack.com/***", Format::Slack),
+            ("http://me:secret@[::1]:81/ntfy?key=secret", "http://[::1]:81/***", Format::Json),
+        ] {
+            let url = SecretUrl::try_from(text.to_owned()).unwrap();
+            assert_eq!((format!("{url:?}").as_str(), Format::of(&url)), (shown, format));
+        }
+        let long = format!("http://a/{}", "secret".repeat(400));
+        for text in ["a/secret", "ftp://a/secret", "http:///secret", "http://a/se cret", "http://me:secret/@a", &long] {
+            assert!(!format!("{:#}", SecretUrl::try_from(text.to_owned()).unwrap_err()).contains("cret"), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_record_keeps_its_form() {
+        let text = r#"{"url":"https://u:p@a/b?c","format":"slack","ping":"http://d/e","interval_s":5}"#;
+        assert_eq!(serde_json::to_string(&serde_json::from_str::<Settings>(text).unwrap()).unwrap(), text);
+    }
+}
