@@ -1,10 +1,11 @@
-//! Tests that `cluster status`, `vms` and the metrics tell the same truth about a cluster, and the alert rules on them.
+//! Tests that `cluster status`, `vms`, the metrics and notifications tell the same truth, and the alert rules.
 
 use std::collections::BTreeSet;
 use std::process::Command;
 
 use serde_json::{Value, json};
 use support::computers::{Computers, Layout};
+use support::receiver::Receiver;
 use support::registry::{Image, Registry};
 use support::{eventually, web};
 
@@ -74,6 +75,8 @@ fn every_view_of_a_cluster_names_its_faults_and_what_the_next_loss_would_stop() 
     const STATUS: &str = "lockstep cluster status";
     let (computers, _registry) = cluster();
     has_no_trouble(&computers);
+    let receiver = Receiver::beside(&computers);
+    computers.run("a", &format!("lockstep cluster notify {0} --ping {0} --interval 2s", receiver.url()));
     let metrics = metrics_have(&computers, &[r#"_protected{vm="db",host="a"} 1"#, "_volume_available_bytes{"]);
     let mut exported: BTreeSet<&str> = metrics.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
     // It exists only in that mode, in which `pairs/web_page.rs` finds it.
@@ -88,6 +91,7 @@ fn every_view_of_a_cluster_names_its_faults_and_what_the_next_loss_would_stop() 
     shows(&computers, "lockstep vms", &["db  unhealthy "]);
     computers.refuses("a", "lockstep cluster status --check", "now: VM db: it is unhealthy");
     computers.run("a", STATUS);
+    receiver.item("finding", "VM db: it is unhealthy");
     computers.run("a", "lockstep exec db -- rm /data/sick");
 
     // The records still say that the VM has its backup, and only its held outputs tell otherwise.
@@ -104,6 +108,9 @@ fn every_view_of_a_cluster_names_its_faults_and_what_the_next_loss_would_stop() 
     shows(&computers, "lockstep cluster status | grep '^c: its agent has ended'", &["agent.toml"]);
     computers.run("c", "rm /etc/lockstep/agent.toml");
 
+    receiver.item("resolved", "VM db: it is unhealthy");
+    assert!(receiver.pings() > 1);
+
     computers.hang_disk("c");
     shows(&computers, STATUS, &["c: its disk is hung", "the arbiters have no majority"]);
     let lost = [r#"_protected{vm="db",host="a"} 0"#, r#"_failover_possible{vm="db",host="a"} 0"#, r#"state="hung""#];
@@ -118,4 +125,5 @@ fn every_view_of_a_cluster_names_its_faults_and_what_the_next_loss_would_stop() 
     ["b", "c"].into_iter().for_each(|host| computers.crash(host));
     shows(&computers, STATUS, &["Start b, c", "lockstep cluster recover"]);
     metrics_have(&computers, &["lockstep_cluster_majority 0"]);
+    receiver.item("finding", "a: it reaches no majority");
 }

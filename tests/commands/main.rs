@@ -25,6 +25,7 @@ mod kernel_layers;
 mod layers;
 mod limits;
 mod manual;
+mod notifications;
 mod packaging;
 mod power_failures;
 mod predictions;

@@ -277,7 +277,16 @@ impl Computers {
     /// Runs `what` in a computer's network. Sockets and threads that it creates stay there.
     pub fn within<T: Send>(&self, computer: &str, what: impl FnOnce() -> T + Send) -> T {
         let pid = fs::read_to_string(self.directory.join(computer).join("pid")).expect("the computer runs");
-        let network = File::open(format!("/proc/{}/root/proc/{}/ns/net", self.init.id(), pid.trim()));
+        Self::within_network(&format!("/proc/{}/root/proc/{}/ns/net", self.init.id(), pid.trim()), what)
+    }
+
+    /// The same in the router's network.
+    pub fn within_router<T: Send>(&self, what: impl FnOnce() -> T + Send) -> T {
+        Self::within_network(&format!("/proc/{}/ns/net", self.init.id()), what)
+    }
+
+    fn within_network<T: Send>(path: &str, what: impl FnOnce() -> T + Send) -> T {
+        let network = File::open(path);
         let entered = || {
             setns(network.expect("its network"), CloneFlags::CLONE_NEWNET).expect("root may enter it");
             what()

@@ -11,6 +11,7 @@
 //! | [`recording`] | recording and replay of machines in this process |
 //! | [`computers`] | whole computers as namespaces, with a router between them |
 //! | [`readme`] | the README's cluster with PostgreSQL, on such computers |
+//! | [`receiver`] | a receiver of such a cluster's notifications |
 //! | [`linux`] | root images of this host's programs |
 //! | [`registry`] | a registry, and container images like the official ones |
 //! | [`etcd`], [`qemu`], [`web`] | other programs that tests need |
@@ -30,6 +31,7 @@ pub mod offline;
 pub mod pair;
 pub mod qemu;
 pub mod readme;
+pub mod receiver;
 pub mod recording;
 pub mod registry;
 pub mod relay;
