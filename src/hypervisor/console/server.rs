@@ -39,6 +39,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 mod attached;
 mod exec;
+mod hold;
 
 /// The most clients attached to one host at a time. (For connections that have not attached, the limit is
 /// [`GREETINGS`](lockstep_transport::accept::GREETINGS).)
@@ -279,7 +280,13 @@ async fn accepted(
         match message {
             Some(ClientMessage::Attach(attach)) => return Ok(Some(Wanted::Console(attach))),
             Some(ClientMessage::Input { .. }) => return Err(ConnectionError::OutOfPlace("input")),
-            Some(ClientMessage::StatusRequest) => answer_status(shared, &mut out),
+            Some(ClientMessage::StatusRequest) => match (reader.was_marked(), shared.stranger) {
+                (false, _) => answer_status(shared, &mut out),
+                (true, None) => return hold::serve(reader, writer, &*shared.control).await.map(|()| None),
+                (true, Some(stranger)) => {
+                    return refuse(writer, Refusal::Denied(stranger.to_string())).await.map(|()| None);
+                }
+            },
             Some(ClientMessage::Control(Command::Snapshot)) => {
                 return send_snapshot(writer, requester, shared).await.map(|()| None);
             }

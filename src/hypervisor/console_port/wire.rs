@@ -21,8 +21,8 @@ pub const PAYLOAD_MAX: usize = FrameKind::Output.max_payload();
 /// before the receiver's timeout.
 pub const DATA_MAX: usize = 8 << 10;
 
-/// Marks an Output as standard error, an empty Input as the end of the input, and an Attached as being from a guest
-/// that takes such an end.
+/// Marks an Output as standard error, an empty Input as the end of the input, an Attached as being from a guest
+/// that takes such an end, and a StatusRequest as the beginning or the end of a hold of disk writes.
 const MARKED: u32 = 1;
 /// Marks an Attach, and the Attached that answers it, as being for [`Purpose::Exec`].
 const EXEC: u32 = 2;
@@ -341,6 +341,11 @@ pub(crate) fn encode_attach(attach: &Attach, purpose: Purpose, out: &mut Vec<u8>
 /// Appends the Attached of a host that knows [`Purpose::Exec`].
 pub(crate) fn encode_exec_attached(attached: &Attached, out: &mut Vec<u8>) {
     encode_counted(FrameKind::Attached, attached, EXEC, out);
+}
+
+/// Appends the beginning or the end of a hold of disk writes.
+pub(crate) fn encode_hold(out: &mut Vec<u8>) {
+    put_marked(FrameKind::StatusRequest, 0, true, &[], out);
 }
 
 /// Appends the end of the input.

@@ -8,6 +8,7 @@ use lockstep_transport::accept::TimedWriter;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::sync::{mpsc, oneshot};
 
+use super::hold::HeldWrites;
 use crate::console_port::wire::{Answer, Command, Reader};
 use crate::status::Status;
 use crate::status::details::{PairStatus, SafeModeCause, SnapshotStatus};
@@ -48,6 +49,11 @@ pub trait ControlHandler: Send + Sync {
     /// not a close frame, the snapshot failed.
     fn snapshot(&self, _requester: &Requester) -> Result<mpsc::Receiver<Vec<u8>>, ControlError> {
         Err(ControlError::NotPossible("this host takes no snapshots"))
+    }
+    /// Holds the guest's disk writes.
+    #[doc(hidden)]
+    fn hold_writes(&self) -> Result<Box<dyn HeldWrites>, ControlError> {
+        Err(ControlError::NotPossible("this host cannot hold writes"))
     }
     /// Opens a tunnel to the guest's network card. Also returns the VM's name.
     fn tunnel(&self) -> Result<(String, Tunnel), ControlError> {

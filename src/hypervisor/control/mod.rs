@@ -3,5 +3,7 @@
 
 pub mod commands;
 pub mod handler;
+#[doc(hidden)]
+pub mod hold;
 pub mod local_vms;
 pub mod request;

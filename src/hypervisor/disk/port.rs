@@ -11,6 +11,7 @@
 //! several times more than the read. It also completes a flush that has nothing to do, or only early writes to cover.
 
 pub mod copying;
+mod hold;
 mod role;
 
 use std::io;

@@ -155,6 +155,8 @@ pub struct Queue {
     /// Shared: this host's metadata file is the newest.
     owns_image: bool,
     frozen: bool,
+    /// How many clients hold the changes, to take snapshots of the image.
+    pub(super) write_holds: usize,
     next: u64,
     items: BTreeMap<u64, Item>,
     numbers: BTreeMap<u64, u64>,
@@ -193,6 +195,7 @@ impl Queue {
             live: false,
             owns_image: false,
             frozen: false,
+            write_holds: 0,
             next: 0,
             items: BTreeMap::new(),
             numbers: BTreeMap::new(),
@@ -215,9 +218,9 @@ impl Queue {
     /// Drops all requests. Running ones finish, and their results are ignored.
     pub fn clear(&mut self) {
         let (running, running_changes) = (self.running, self.running_changes);
-        let (next, frozen) = (self.next, self.frozen);
+        let (next, frozen, write_holds) = (self.next, self.frozen, self.write_holds);
         let new = Queue::new(self.mode, self.backup_reads, self.align);
-        *self = Queue { next, frozen, running, running_changes, orphans: running, ..new };
+        *self = Queue { next, frozen, write_holds, running, running_changes, orphans: running, ..new };
     }
 
     /// Adds a request of entry `entry`, from the live guest or from the log.
@@ -299,7 +302,7 @@ impl Queue {
             _ if item.is_read() => {
                 self.live || item.replayed && (self.backup_reads || item.awaited && self.mode == Mode::Separate)
             }
-            _ if self.frozen => false,
+            _ if self.is_frozen() => false,
             Mode::Separate => self.live || item.replayed,
             Mode::Shared if item.is_flush() => self.live,
             Mode::Shared => self.entry_to_await(item).is_some_and(|entry| self.may_leave(entry, now_ns)),
@@ -435,6 +438,15 @@ impl Queue {
     /// Sets whether changes may not begin.
     pub fn set_frozen(&mut self, frozen: bool) {
         self.frozen = frozen;
+    }
+
+    fn is_frozen(&self) -> bool {
+        self.frozen || self.write_holds > 0
+    }
+
+    /// Whether no host is changing a shared image: it is this one's, and no change is running.
+    pub(super) fn is_quiescent(&self) -> bool {
+        self.live && self.owns_image && self.running_changes == 0
     }
 
     /// Whether there are completions for the guest.

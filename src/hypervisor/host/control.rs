@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use lockstep_machine::any::AnyMachine;
@@ -24,6 +24,8 @@ use super::{HostError, system};
 use crate::console::buffer::ConsoleBuffer;
 use crate::console_port::wire::{Answer, Command};
 use crate::control::handler::{ControlError, ControlHandler, Pending, Requester, Tunnel};
+use crate::control::hold::HeldWrites;
+use crate::disk::port::DiskPort;
 use crate::keeper::{Keeper, Limits, Saved, Tap};
 use crate::migration::{VmHandle, snapshot};
 use crate::net::port::Port;
@@ -132,6 +134,7 @@ pub struct HostControl {
     /// The machine, while it runs live on this host.
     vm: Mutex<Option<VmHandle>>,
     network: Mutex<Option<Arc<Port>>>,
+    disk: Mutex<Weak<DiskPort>>,
     began: Instant,
     meter: Mutex<Meter>,
     requests: Mutex<VecDeque<Request>>,
@@ -169,6 +172,7 @@ impl HostControl {
             safepoints: Mutex::new(None),
             vm: Mutex::new(None),
             network: Mutex::new(None),
+            disk: Mutex::default(),
             began: Instant::now(),
             meter: Mutex::new(Meter::start()),
             requests: Mutex::default(),
@@ -364,6 +368,11 @@ impl HostControl {
         *self.network.lock().unwrap_or_else(PoisonError::into_inner) = port;
     }
 
+    /// Sets the disk whose writes a client can hold.
+    pub(super) fn set_disk(&self, disk: Option<&Arc<DiskPort>>) {
+        *self.disk.lock().unwrap_or_else(PoisonError::into_inner) = disk.map(Arc::downgrade).unwrap_or_default();
+    }
+
     fn vm(&self) -> Option<VmHandle> {
         self.vm.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -513,6 +522,12 @@ impl ControlHandler for HostControl {
             Command::Snapshot => return Err(ControlError::NotPossible("a snapshot needs its own connection")),
             Command::Tunnel => return Err(ControlError::NotPossible("a tunnel needs its own connection")),
         })
+    }
+
+    fn hold_writes(&self) -> Result<Box<dyn HeldWrites>, ControlError> {
+        self.check_accepts()?;
+        let disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner).upgrade();
+        Ok(disk.ok_or(ControlError::NotPossible("the guest has no disk"))?.hold_writes())
     }
 
     fn tunnel(&self) -> Result<(String, Tunnel), ControlError> {

@@ -94,6 +94,7 @@ pub async fn run_host(site: HostConfig, start: Start) -> Result<PairEnd, PairErr
     let rejoin = site.rejoin;
     let HostConfig { me, settings, log_settings, transfer, backends, control, arbiter, listener, peers, .. } = site;
     control.set_network(backends.network.clone());
+    control.set_disk(backends.disk.as_ref());
     let network_task = backends.network.clone().map(|port| task::spawn(port.run()));
     let relief = control.keeper().map(|keeper| task::spawn(relief::follow(keeper.clone(), control.clone())));
     let arbiter = BootArbiter::new(arbiter, matches!(start, Start::Primary(_)));

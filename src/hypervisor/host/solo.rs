@@ -74,6 +74,7 @@ pub async fn run<L: Log + Send + 'static>(
         note!("warning: without --address, the guest is cut off from its LAN, and has only its published ports");
     }
     control.set_network(backends.network.clone());
+    control.set_disk(backends.disk.as_ref());
     let vm = VmHandle { boot, events: events.clone(), pages, console: backends.console.clone() };
     control.operate(vm.clone());
     events.set_host_name(

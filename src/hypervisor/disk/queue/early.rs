@@ -348,7 +348,7 @@ impl Queue {
 
     /// The writes of the batch that may begin at `now_ns`.
     pub(super) fn next_batch(&self, now_ns: u64) -> impl Iterator<Item = u64> {
-        let may = self.live && self.owns_image && self.orphans == 0 && !self.frozen && !self.early.is_halted;
+        let may = self.live && self.owns_image && self.orphans == 0 && !self.is_frozen() && !self.early.is_halted;
         let writes = self.early.writes.iter().copied().skip_while(|number| self.items[number].is_executed());
         writes.take_while(move |&number| {
             // The search may take a write for stable, so it waits for the gate too. It needs all doubtful ones at once.
