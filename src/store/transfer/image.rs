@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
 use super::TransferError;
+use super::checksum::Checksum;
 use crate::chain::message::Consistency;
 use crate::chain::snapshots::Snapshot;
 use crate::chain::storage::BLOCK_BYTES;
@@ -30,6 +31,8 @@ pub struct Image {
     chunks: mpsc::Receiver<io::Result<Chunk>>,
     /// The data of the last chunk that was not taken yet.
     runs: VecDeque<(u64, Bytes)>,
+    /// The checksum so far, and the one that it must have at its end.
+    check: Option<(Checksum, String)>,
 }
 
 enum Chunk {
@@ -125,10 +128,18 @@ impl Image {
         let (sender, chunks) = mpsc::channel(READS);
         // No runtime waits for this thread, which may be blocked for ever.
         std::thread::spawn(move || drop(sender.blocking_send(send_stream(stream, &sender))));
-        Image { size: 0, chunks, runs: VecDeque::new() }
+        Image { size: 0, chunks, runs: VecDeque::new(), check: None }
     }
 
-    pub(super) fn of_snapshot(volume: ChainVolume, snapshot: Snapshot) -> Self {
+    /// The same image, which fails at its end unless it has this checksum.
+    #[doc(hidden)]
+    pub fn expecting(self, checksum: Option<String>) -> Self {
+        Image { check: checksum.map(|expected| (Checksum::default(), expected)), ..self }
+    }
+
+    /// A snapshot of this volume.
+    #[doc(hidden)]
+    pub fn of_snapshot(volume: ChainVolume, snapshot: Snapshot) -> Self {
         let source = Source::Snapshot(volume, Consistency::Snapshot(snapshot.version));
         Self::of_source(snapshot.blocks * BLOCK_BYTES, source)
     }
@@ -136,14 +147,18 @@ impl Image {
     fn of_source(size: u64, source: Source) -> Self {
         let (sender, chunks) = mpsc::channel(READS);
         tokio::spawn(async move { drop(sender.send(Arc::new(source).send(size, &sender).await).await) });
-        Image { size, chunks, runs: VecDeque::new() }
+        Image { size, chunks, runs: VecDeque::new(), check: None }
     }
 
     /// The next bytes that are not zeros, and their offset. `None`: the image has ended, and its size is final.
     pub(super) async fn next(&mut self) -> Result<Option<(u64, Bytes)>, TransferError> {
         while self.runs.is_empty() {
             let chunk = self.chunks.recv().await.unwrap_or_else(|| Err(io::ErrorKind::UnexpectedEof.into()));
-            let Chunk::Data(at, data) = chunk.map_err(TransferError::Read)? else { return Ok(None) };
+            let Chunk::Data(at, data) = chunk.map_err(TransferError::Read)? else {
+                let is_intact = self.check.take().is_none_or(|(found, expected)| found.finish(self.size) == expected);
+                return if is_intact { Ok(None) } else { Err(TransferError::Damaged) };
+            };
+            self.check.iter_mut().for_each(|(checksum, _)| checksum.add(at, &data));
             self.size = self.size.max(at + data.len() as u64);
             let are_zeros: Vec<bool> = data.chunks(BLOCK).map(|block| *block == [0; BLOCK][..block.len()]).collect();
             let mut start = 0;

@@ -2,11 +2,13 @@
 //!
 //! | module | what it does |
 //! | --- | --- |
+//! | `checksum` | detects a damaged image |
 //! | `image` | reads the data of a snapshot, a file or a pipe, without the zeros |
 //! | `output` | writes an image to a file or a pipe |
 //! | `import` | writes an image to a new volume |
 //! | `scratch` | names the snapshot and the volume that a transfer needs for a while |
 
+mod checksum;
 mod image;
 mod import;
 mod output;
@@ -30,7 +32,8 @@ use scratch::Scratch;
 
 /// The most snapshots of all volumes. The arbiter holds them in one value with the chains and the logs, and ensembles
 /// take at most 1 MiB: beyond that, no chain could change any more.
-const MAX_LISTED: usize = 2000;
+#[doc(hidden)]
+pub const MAX_LISTED: usize = 2000;
 /// How long the head of a chain may take to list a snapshot in the catalogue.
 const LISTING_TIME: Duration = Duration::from_secs(60);
 /// The time between two looks at the catalogue.
@@ -69,6 +72,9 @@ pub enum TransferError {
     /// The file or the pipe has failed.
     #[error("cannot write the image")]
     Write(#[source] io::Error),
+    /// The image does not have the checksum that was recorded for it.
+    #[error("the image is damaged: its checksum is wrong")]
+    Damaged,
     /// The image has no bytes.
     #[error("the image is empty")]
     Empty,

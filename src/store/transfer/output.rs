@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use tempfile::TempPath;
 use tokio::task::spawn_blocking;
 
+use super::checksum::Checksum;
 use super::{Image, TransferError};
 
 /// Where an image goes.
@@ -72,17 +73,25 @@ impl Output {
     }
 
     /// Writes the image, and makes it stable.
-    pub async fn write(self, mut image: Image) -> Result<(), TransferError> {
-        let Output { mut writer, names } = self;
+    pub async fn write(self, image: Image) -> Result<(), TransferError> {
+        self.write_with_checksum(image).await.map(drop)
+    }
+
+    /// The same, and returns the checksum for [`Image::expecting`].
+    #[doc(hidden)]
+    pub async fn write_with_checksum(self, mut image: Image) -> Result<String, TransferError> {
+        let (Output { mut writer, names }, mut checksum) = (self, Checksum::default());
         while let Some((at, data)) = image.next().await? {
+            checksum.add(at, &data);
             writer = blocking(move || writer.write(at, &data).map(|()| writer)).await?;
         }
         let size = image.size;
         blocking(move || writer.end(size)).await?;
-        let Some((name, path)) = names else { return Ok(()) };
+        let checksum = checksum.finish(size);
+        let Some((name, path)) = names else { return Ok(checksum) };
         blocking(move || {
             name.persist(&path)?;
-            path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+            path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all()).map(|()| checksum)
         })
         .await
     }
