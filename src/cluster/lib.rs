@@ -11,6 +11,7 @@
 //! | [`state`] | all records as one view: reads it, watches it, and changes it |
 //! | [`scheduling`] | decides on which hosts the VMs run |
 //! | [`files`] | the images and recordings that agents keep, and the port that serves them |
+//! | `snapshots` | saves all volumes of a project as of one moment, with its settings |
 //! | [`agent`] | the daemon that starts and protects the VMs of a host |
 //! | [`operations`] | protects, stops and updates VMs, reads their logs, and makes volumes and networks |
 //! | `membership` | how hosts join and leave, and the daemon that runs a host's arbiter and agent |
@@ -52,6 +53,8 @@ pub mod prune;
 pub mod records;
 mod released;
 pub mod scheduling;
+#[doc(hidden)]
+pub mod snapshots;
 pub mod spec;
 pub mod state;
 #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]

@@ -16,7 +16,9 @@ use lockstep_store::machine_log::writer::Settings;
 
 use crate::files::images;
 use crate::files::space::ImagesOfLogs;
+use crate::snapshots::Snapshots;
 use crate::spec::Guest;
+use crate::state::reader;
 
 /// What [`prune`] has done.
 #[derive(Debug, Default)]
@@ -75,6 +77,13 @@ impl Needs {
             let user = format!("the log of `{vm}`");
             self.add_roots(root_of_log(&known, vm).await.with_context(|| user.clone())?, &user);
         }
+        if let ArbiterUri::ZooKeeper(_) = arbiter {
+            let snapshots = Snapshots::open(&reader::open(arbiter)?).await?;
+            for snapshot in snapshots.list().await?.iter().filter(|it| !it.images.is_empty()) {
+                let (user, settings) = (format!("the snapshot {}", snapshot.name), snapshots.settings(snapshot).await?);
+                settings.vms.values().flat_map(|vm| &vm.spec.guest).try_for_each(|it| self.add_guest(it, &user))?;
+            }
+        }
         for (name, vm) in &view.vms {
             let user = format!("the VM `{name}`");
             if let Some(spec) = vm.spec.as_ref().map(|spec| &spec.is) {
@@ -112,7 +121,8 @@ async fn root_of_log(known: &Known, vm: &str) -> anyhow::Result<Option<RootId>> 
 }
 
 /// Removes the images without a tag, except those that a process, a VM of these clusters or of this user's Compose, its
-/// log, its rollback or its recordings need. Removes nothing if one of them cannot be asked, or with `is_dry_run`.
+/// log, its rollback, its snapshots or its recordings need. Removes nothing if one of them cannot be asked, or with
+/// `is_dry_run`.
 pub async fn prune(arbiters: &[ArbiterUri], is_dry_run: bool) -> anyhow::Result<Pruned> {
     // The order matters. From here on no command finds an image. One that has found it before either still has it open,
     // or has written its VM's record by the time that is read.

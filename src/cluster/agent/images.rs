@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use super::reconciler::Origin;
 use crate::files::space::AgentSpace;
 use crate::files::{Directory, images};
+use crate::snapshots::upkeep::Upkeep;
 use crate::spec::{Guest, Spec};
 use crate::state::{View, Vm};
 
@@ -51,6 +52,7 @@ pub(super) struct Images {
     /// The images that were needed at the last look.
     needed: BTreeSet<RootId>,
     space: AgentSpace,
+    snapshots: Upkeep,
 }
 
 /// The file of this host that a guest names with `--root`, if it exists.
@@ -73,10 +75,10 @@ impl Need {
 
 impl Images {
     /// `data`: the agent's directory.
-    pub(super) fn new(data: &Path, space: AgentSpace) -> Self {
+    pub(super) fn new(data: &Path, space: AgentSpace, snapshots: Upkeep) -> Self {
         // Replicas have another working directory.
         let data = std::path::absolute(data).unwrap_or_else(|_| data.into());
-        Images { data, searches: BTreeMap::new(), needed: BTreeSet::new(), space }
+        Images { data, searches: BTreeMap::new(), needed: BTreeSet::new(), space, snapshots }
     }
 
     /// Where they are.
@@ -86,7 +88,7 @@ impl Images {
 
     /// Begins to fetch the images that VMs have, will boot with or may go back to, and lets the others give way.
     pub(super) fn look(&mut self, view: &View) {
-        let mut needs = BTreeSet::new();
+        let mut needs = BTreeSet::<Need>::new();
         for vm in view.vms.values() {
             let Some(spec) = vm.spec.as_ref().map(|spec| &spec.is) else { continue };
             let next = spec.next_boot.is_some().then(|| spec.at_next_boot().guest).flatten();
@@ -97,6 +99,12 @@ impl Images {
             let running = vm.sides.iter().filter_map(|replica| replica.image);
             needs.extend(running.map(|id| Need::of_replica(id, spec.guest.as_ref())));
         }
+        let of_snapshots = self.snapshots.images();
+        for &id in of_snapshots.iter().flatten() {
+            if !needs.iter().any(|need| need.id == id) {
+                needs.insert(Need { id, file: None });
+            }
+        }
         self.searches.retain(|need, search| match search.get() {
             None => true,
             Some(Ok(path)) => needs.contains(need) && path.exists(),
@@ -105,7 +113,9 @@ impl Images {
         let ids: BTreeSet<RootId> = needs.iter().map(|need| need.id).collect();
         needs.into_iter().for_each(|need| _ = self.search(view, need));
         let before = std::mem::replace(&mut self.needed, ids.clone());
-        self.space.keep_images(&before | &ids);
+        if of_snapshots.is_some() {
+            self.space.keep_images(&before | &ids);
+        }
         if !before.is_subset(&ids) {
             // What was needed until now is the last to go.
             let roots = self.roots();

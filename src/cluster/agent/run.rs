@@ -46,6 +46,7 @@ use crate::scheduling::lan;
 use crate::scheduling::scheduler::{Act, Place, decide};
 use crate::scheduling::sick_disk::Sickness;
 use crate::scheduling::times::Times;
+use crate::snapshots::upkeep::Upkeep;
 use crate::spec::GATEWAY_LABEL;
 use crate::state::watcher::{Following, Seen, ViewResult};
 use crate::state::writer::{Placing, Writer, Written};
@@ -253,9 +254,11 @@ impl Agent {
             task::spawn(absent_hosts::keep(sessions.clone(), following.views()));
         }
         let (record, _) = watch::channel(settings.host.clone());
+        let storage = settings.store.as_ref().unwrap_or(&settings.data).clone();
+        let snapshots = Upkeep::start(sessions.clone(), settings.address.clone(), storage);
         Agent {
             writer: Writer::new(sessions.clone()),
-            images: Images::new(&settings.data, space),
+            images: Images::new(&settings.data, space, snapshots),
             views,
             record,
             settings,

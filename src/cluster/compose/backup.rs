@@ -1,26 +1,29 @@
 //! Saves all volumes of a project in a directory, and restores them from there.
 //!
-//! The directory has a raw image for each volume, and a manifest. It gets its name when it is complete.
+//! The directory has a raw image for each volume, and a manifest with their checksums. It gets its name when it is
+//! complete.
 
-use std::collections::BTreeSet;
+mod partial;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use lockstep_compose::Project;
 use lockstep_hypervisor::output::print;
 use lockstep_hypervisor::process::signalled;
-use lockstep_hypervisor::stop;
 use lockstep_store::chain::snapshots::is_name;
 use lockstep_store::transfer::{Check, Image, Output, Transfer};
 use lockstep_transport::roster::write_durably;
 use serde::{Deserialize, Serialize};
 
+use self::partial::Partial;
 use super::Stack;
 use super::inventory::Inventory;
 use super::origin::Directory;
-use crate::operations::volumes::{least_used, owners, unreachable, wait_for_chain};
+use crate::operations::volumes::{least_used, owners, staged_name, unreachable, wait_for_chain};
+use crate::snapshots::{Kind, Settings, Snapshots};
 
 const MANIFEST: &str = "manifest.json";
 const FORMAT: u32 = 1;
@@ -31,6 +34,8 @@ struct Manifest {
     project: String,
     services: BTreeSet<String>,
     volumes: BTreeSet<String>,
+    /// By volume. Release 0.6 writes none, and ignores them.
+    checksums: Option<BTreeMap<String, String>>,
 }
 
 impl Manifest {
@@ -39,6 +44,8 @@ impl Manifest {
             serde_json::from_reader(std::io::BufReader::new(File::open(directory.join(MANIFEST))?))?;
         ensure!(manifest.format == FORMAT, "it has the format {}, and this program knows {FORMAT}", manifest.format);
         ensure!(manifest.volumes.iter().all(|name| is_name(name)), "it has an invalid name");
+        let is_whole = manifest.checksums.as_ref().is_none_or(|checksums| checksums.keys().eq(&manifest.volumes));
+        ensure!(is_whole, "it is damaged: its checksums are not those of its volumes");
         Ok(manifest)
     }
 
@@ -57,7 +64,7 @@ fn image_path(directory: &Path, volume: &str) -> PathBuf {
 }
 
 /// Whether the files declare this volume, or it is the project's for a directory or for an image's `VOLUME`.
-fn is_of(project: &Project, volume: &str) -> bool {
+pub(super) fn is_of(project: &Project, volume: &str) -> bool {
     let is_hash = |text: &str| text.len() == 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let is_anonymous = |service| volume.strip_prefix(&format!("{}_{service}_", project.name)).is_some_and(is_hash);
     project.volumes.values().any(|declared| declared.name == volume)
@@ -66,7 +73,7 @@ fn is_of(project: &Project, volume: &str) -> bool {
 }
 
 /// Fails at a signal, so that the caller can clean up.
-async fn until_signal(work: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+async fn until_signal<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     tokio::select! {
         _ = signalled() => bail!("interrupted"),
         result = work => result,
@@ -100,7 +107,7 @@ impl Stack<'_> {
         Ok(volumes)
     }
 
-    /// Saves the project's volumes in the new directory `to`.
+    /// Saves the project's volumes, as of one moment, in the new directory `to`.
     #[doc(hidden)]
     pub async fn backup(&self, to: &Path) -> anyhow::Result<()> {
         let is_free = fs::read_dir(to).map_or(!to.exists(), |mut entries| entries.next().is_none());
@@ -110,37 +117,34 @@ impl Stack<'_> {
         let (to, cannot) =
             (PathBuf::from_iter(std::path::absolute(to)?.components()), || format!("cannot create {}", to.display()));
         let parent = to.parent().with_context(cannot)?;
-        let mut partial = tempfile::Builder::new();
-        let partial =
-            partial.prefix("incomplete-backup-").permissions(fs::Permissions::from_mode(0o700)).tempdir_in(parent);
-        let (partial, mut transfers) = (partial.with_context(cannot)?, Vec::new());
-        for _ in &volumes {
-            transfers.push(Transfer::begin(inventory.known.clone()).await);
+        let (snapshots, left) =
+            (Snapshots::open(&self.managed.writer.sessions).await?, partial::remove_leftovers(parent));
+        for snapshot in snapshots.list().await?.iter().filter(|it| it.kind == Kind::Backup && left.contains(&it.name)) {
+            snapshots.delete(snapshot).await.unwrap_or_else(|left| note!("warning: {left:#}"));
         }
+        let mut partial = Partial::create(parent).with_context(cannot)?;
+        let snapshot =
+            until_signal(snapshots.take_with(&self.owner(), Kind::Backup, &Settings::default(), &volumes)).await?;
+        snapshot.warning().iter().for_each(|warning| note!("warning: {warning}"));
         let saved = until_signal(async {
-            for vm in BTreeSet::from_iter(self.vms(&[])?.into_iter().map(|(vm, _)| vm)) {
-                if let Some(runner) = self.state_of(&vm)?.runner() {
-                    stop::sync(&runner.control).await;
-                }
-            }
-            // All snapshots are taken before the first copy, so that they are of nearly one moment.
-            let snapshots = transfers.iter_mut().zip(&volumes).map(|(transfer, volume)| transfer.read(volume));
-            for (image, volume) in futures_util::future::join_all(snapshots).await.into_iter().zip(&volumes) {
-                let written = async { Output::create(&image_path(partial.path(), volume))?.write(image?).await };
-                written.await.with_context(|| format!("cannot save the volume `{volume}`"))?;
+            partial.note_snapshot(&snapshot.name)?;
+            let mut checksums = BTreeMap::new();
+            for volume in &volumes {
+                let (image, path) = (snapshots.read(&snapshot, volume).await?, image_path(partial.path(), volume));
+                let written = async { Output::create(&path)?.write_with_checksum(image).await };
+                let checksum = written.await.with_context(|| format!("cannot save the volume `{volume}`"))?;
+                checksums.insert(volume.clone(), checksum);
                 print(&format!("volume {volume}: saved\n"))?;
             }
-            Ok(())
+            Ok(checksums)
         });
         let saved = saved.await;
-        for transfer in transfers {
-            transfer.end().await.unwrap_or_else(|left| note!("warning: {left}"));
-        }
-        saved?;
+        snapshots.delete(&snapshot).await.unwrap_or_else(|left| note!("warning: {left:#}"));
+        let checksums = Some(saved?);
         let services = self.project.services.keys().cloned().collect();
-        let manifest = Manifest { format: FORMAT, project: self.project.name.clone(), services, volumes };
+        let manifest = Manifest { format: FORMAT, project: self.project.name.clone(), services, volumes, checksums };
         write_durably(&partial.path().join(MANIFEST), &serde_json::to_vec_pretty(&manifest)?, 0o600)?;
-        let complete = partial.keep();
+        let complete = partial.keep()?;
         fs::rename(&complete, &to).with_context(|| format!("{}: the backup is in {}", cannot(), complete.display()))?;
         Ok(File::open(parent)?.sync_all()?)
     }
@@ -164,7 +168,13 @@ impl Stack<'_> {
             ensure!(replaces, "the volume `{name}` exists already. --replace keeps it under another name");
             inventory.check_unnamed(name)?;
         }
-        let staged = Vec::from_iter(names.iter().map(|name| format!("{name}.restoring")));
+        if manifest.checksums.is_none() {
+            note!("this backup cannot be verified: it has no checksums, like all of release 0.6");
+        }
+        for name in inventory.catalogue.volumes.keys().filter(|it| is_of(self.project, it) && !names.contains(it)) {
+            note!("warning: the backup lacks the volume `{name}`, which keeps its present data");
+        }
+        let staged = Vec::from_iter(names.iter().map(|name| staged_name(name)));
         let discard = async || self.delete_volumes(&staged.iter().cloned().collect()).await;
         // A restore that was killed may have left them.
         discard().await?;
@@ -174,7 +184,10 @@ impl Stack<'_> {
         let written = until_signal(async {
             for (saved, staged) in manifest.volumes.iter().zip(&staged) {
                 let (path, nodes) = (image_path(from, saved), least_used(&inventory.known.newest().catalogue, &silent));
-                let written = async { transfer.write(Image::open(&path).await?, staged, &nodes, Check::Content).await };
+                let checksum = manifest.checksums.as_ref().map(|checksums| checksums[saved].clone());
+                let written = async {
+                    transfer.write(Image::open(&path).await?.expecting(checksum), staged, &nodes, Check::Content).await
+                };
                 written.await.with_context(|| format!("cannot restore {}", path.display()))?;
                 wait_for_chain(&inventory.known, staged).await?;
             }

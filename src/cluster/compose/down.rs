@@ -10,6 +10,7 @@ use lockstep_hypervisor::process::GRACE;
 use lockstep_store::catalogue::Known;
 
 use super::{Stack, image_volumes, lone, pod, settings, together};
+use crate::operations::safeguard::Safeguard;
 use crate::operations::update::stop_quietly;
 use crate::operations::{lifecycle, networks, unsaved, volumes};
 
@@ -186,7 +187,11 @@ impl Stack<'_> {
             volumes.retain(|name| !project.volumes.values().any(|it| it.is_external && it.name == *name));
             volumes.retain(|name| !directories.contains(name));
         }
+        let safeguard = Safeguard::begin(&self.managed, self.owner(), true).await;
         let kept = self.remove_all(&rounds, options.grace, named.is_empty()).await?;
+        if let Some(safeguard) = safeguard {
+            safeguard.after_removal(!(named.is_empty() && options.deletes_volumes)).await;
+        }
         for network in own {
             match network.members.iter().find(|member| !is_removed(&member.vm) || kept.contains(&member.vm)) {
                 Some(member) => note!("the network {} stays, because `{}` is in it", network.name, member.vm),

@@ -11,10 +11,8 @@ use super::identity::{Identity, Location};
 use super::origin::{self, Directory, Origin};
 use super::{Stack, own_name, vm_name};
 use crate::operations::volumes::owners;
-use crate::records::table::Table;
-
-/// Follows the former name of a volume that was replaced.
-const SET_ASIDE: &str = ".old";
+use crate::operations::volumes::replace::{SET_ASIDE, replace};
+use crate::records::table::{Table, directories};
 
 /// A volume that may have newer data of a directory than the directory itself.
 #[derive(Clone)]
@@ -37,7 +35,7 @@ pub(super) struct Inventory<'a> {
 }
 
 fn table(stack: &Stack<'_>) -> Table<u64, Identity> {
-    Table::open(&stack.managed.writer.sessions, "directories")
+    directories(&stack.managed.writer.sessions)
 }
 
 impl<'a> Inventory<'a> {
@@ -259,19 +257,6 @@ impl<'a> Inventory<'a> {
 
     /// Gives volumes new names, all or none. One that has such a name already is kept under another.
     pub async fn replace(&self, renames: Vec<(Option<String>, String)>) -> anyhow::Result<()> {
-        let kept = self.known.change(move |new| {
-            let mut kept = Vec::new();
-            for (old, name) in &renames {
-                if let Some(volume) = new.catalogue.volumes.get(name) {
-                    let aside = format!("{name}{SET_ASIDE}{:06x}", volume.number & 0xff_ffff);
-                    new.catalogue.rename(name, &aside)?;
-                    kept.push((name.clone(), aside));
-                }
-                old.iter().try_for_each(|old| new.catalogue.rename(old, name))?;
-            }
-            Ok(kept)
-        });
-        kept.await?.iter().for_each(|(name, aside)| note!("the former volume `{name}` is kept as `{aside}`"));
-        Ok(())
+        replace(&self.known, renames, Vec::new()).await
     }
 }

@@ -11,6 +11,7 @@
 //! | `data_choice` | lets the user choose among those |
 //! | `edits` | warns of files that have changed on the host since |
 //! | `backup` | saves and restores all volumes |
+//! | `rollback` | brings the project back to a snapshot |
 //! | `settings` | turns a service into a VM's specification |
 //! | [`up`] | creates, changes and starts the services |
 //! | `life_cycle` | starts, stops and describes a service, whether it is alone in its VM or not |
@@ -46,6 +47,7 @@ mod pod;
 mod pod_update;
 mod ports;
 mod removal;
+mod rollback;
 mod settings;
 mod start;
 pub mod up;
@@ -62,6 +64,8 @@ use lockstep_hypervisor::process::GRACE;
 use tokio::sync::watch;
 
 use crate::operations::orders::Managed;
+use crate::operations::safeguard::Safeguard;
+use crate::snapshots::Owner;
 use crate::state::Vm;
 
 #[doc(hidden)]
@@ -82,6 +86,8 @@ pub struct Stack<'a> {
     turns: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// How long a service waits for a dependency.
     patience: Option<Duration>,
+    /// Only `up` has one.
+    safeguard: Option<Safeguard>,
 }
 
 /// The name of the VM that a service has, or would have alone.
@@ -169,7 +175,12 @@ impl<'a> Stack<'a> {
             Some(arbiter) => (Managed::open(arbiter).await?, None),
             None => lone::open().await.map(|(managed, lone)| (managed, Some(lone)))?,
         };
-        Ok(Stack { project, managed, lone, announced: Mutex::default(), turns: Mutex::default(), patience: None })
+        let (announced, turns) = Default::default();
+        Ok(Stack { project, managed, lone, announced, turns, patience: None, safeguard: None })
+    }
+
+    fn owner(&self) -> Owner {
+        Owner::Project(self.project.name.clone())
     }
 
     /// The cluster's arbiter.

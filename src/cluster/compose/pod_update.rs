@@ -69,7 +69,7 @@ impl<'a> Pod<'a> {
         let state = stack.state_of(vm)?;
         if changes && state.has_ended() {
             stack.mark(vm, Vec::clear).await?;
-            let request = self.settings.request(Mode::BootAnew)?;
+            let request = self.settings.request(Mode::BootAnew)?.guarded_by(stack.safeguard.as_ref());
             stack.managed.write(async |managed| request.write(managed).await).await?;
             stack.await_boot(vm, &state).await?;
         } else if changes && !state.is_lost_for_good() {
@@ -81,7 +81,8 @@ impl<'a> Pod<'a> {
     }
 
     async fn update(&self, stack: &Stack<'_>, grace: Option<Duration>) -> anyhow::Result<()> {
-        let (vm, request) = (&self.settings.vm, self.settings.request(Mode::Update)?);
+        let (vm, request) =
+            (&self.settings.vm, self.settings.request(Mode::Update)?.guarded_by(stack.safeguard.as_ref()));
         let (old, state) = (stack.managed.specified(vm)?.0.is, stack.state_of(vm)?);
         let boots = state.runner().is_some() && request.needs_boot(&stack.managed, &old).await?;
         if boots {

@@ -8,6 +8,7 @@ use nix::libc::SIGKILL;
 
 use super::listing::{Listed, State};
 use super::{Stack, image_volumes, together};
+use crate::operations::safeguard::Safeguard;
 
 impl Stack<'_> {
     /// Sends a signal to the programs of the `named` services, or of all. After SIGKILL, they are stopped.
@@ -46,7 +47,11 @@ impl Stack<'_> {
         for (vm, service) in rounds.iter().flatten().filter(|_| deletes_volumes) {
             volumes.extend(image_volumes::of_vm(self.project, service, &self.managed.specified(vm)?.0.is));
         }
+        let safeguard = Safeguard::begin(&self.managed, self.owner(), true).await;
         self.remove_all(&rounds, None, false).await?;
+        if let Some(safeguard) = safeguard {
+            safeguard.after_removal(true).await;
+        }
         // The files may have given an anonymous volume's name to another.
         volumes.retain(|name| !self.project.volumes.values().any(|it| !it.is_anonymous && it.name == *name));
         self.delete_unused_volumes(volumes).await

@@ -4,7 +4,7 @@ pub(super) mod check;
 mod pod;
 mod released;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
 use std::io::Write;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
@@ -14,7 +14,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
-use lockstep_compose::{FileMount, FileSource, Healthcheck, Port, Project, Restart, Service, Test, VolumeMount};
+use lockstep_compose::{
+    Condition, FileMount, FileSource, Healthcheck, Port, Project, Restart, Service, Test, VolumeMount,
+};
 use lockstep_hypervisor::files;
 use lockstep_hypervisor::net::user::membership::{Membership, Networks, check_alias, check_network};
 use lockstep_hypervisor::net::user::publish::{Ports, Protocol};
@@ -383,6 +385,7 @@ impl<'a> Settings<'a> {
             ports: exposed.chain(published).collect(),
             has_health_check: self.has_health_check,
             has_socket: !docker_sockets.is_empty(),
+            depends_on: Some(dependencies(self.service)),
         }
     }
 
@@ -458,6 +461,11 @@ impl<'a> Settings<'a> {
         ensure!(pair.check_times().is_ok(), "the timeout must be {}ms or more", 2 * pair.heartbeat_ms);
         Ok(pair)
     }
+}
+
+/// The services that this one waits for, each with whether it must be healthy.
+pub(super) fn dependencies(service: &Service) -> BTreeMap<String, bool> {
+    service.depends_on.iter().map(|(name, it)| (name.clone(), it.condition == Condition::Healthy)).collect()
 }
 
 impl Change for Settings<'_> {

@@ -27,6 +27,7 @@ use super::{Stack, after_dependencies, check, group_of, lone, services_of, toget
 use crate::operations::networks;
 use crate::operations::orders::Managed;
 use crate::operations::protect::Mode;
+use crate::operations::safeguard::Safeguard;
 use crate::operations::update::update;
 use crate::records::table::stop_timeouts;
 use crate::spec::mounts::NamedVolume;
@@ -56,6 +57,8 @@ pub struct Up {
     /// Where the data of directories come from, if that is in doubt.
     #[doc(hidden)]
     pub data_from: Vec<DataChoice>,
+    /// Whether new images boot without a snapshot of the project.
+    pub skips_snapshot: bool,
 }
 
 /// An `up` whose images are on this computer.
@@ -175,6 +178,7 @@ impl<'a> Plan<'a> {
         }
         self.complete_settings(&stack).await?;
         let old_vms = self.old_vms(&stack)?;
+        stack.safeguard = self.safeguard(&stack).await;
         stack
             .provide_directories(self.services.iter().map(|settings| settings.service), &self.options.data_from)
             .await?;
@@ -201,8 +205,18 @@ impl<'a> Plan<'a> {
             pod.recover(&stack, &self.services, self.options.grace).await.unwrap_or_else(|error| note!("{error:#}"));
         }
         started?;
+        if let Some(safeguard) = stack.safeguard.take() {
+            safeguard.succeed(self.options.services.is_empty()).await;
+        }
         together(self.vms().map(|settings| stack.check_ports_are_open(&settings.vm))).await?;
         Ok(stack)
+    }
+
+    async fn safeguard(&self, stack: &Stack<'_>) -> Option<Safeguard> {
+        let mut safeguard = Safeguard::begin(&stack.managed, stack.owner(), !self.options.skips_snapshot).await?;
+        safeguard.more_volumes = self.project.volumes.values().map(|volume| volume.name.clone()).collect();
+        safeguard.changes_several = self.vms().count() > 1 && !self.options.skips_start;
+        Some(safeguard)
     }
 
     async fn start_all(&self, stack: &Stack<'_>, pods: &[Pod<'_>], created: &BTreeSet<String>) -> anyhow::Result<()> {
@@ -506,6 +520,7 @@ impl<'a> Plan<'a> {
             let is_new = !stack.managed.view()?.vms.contains_key(&settings.vm);
             if is_new || (self.options.skips_start && self.options.recreates != Some(false)) {
                 let request = settings.request(if is_new { Mode::Create } else { Mode::NextBoot })?;
+                let request = request.guarded_by(stack.safeguard.as_ref());
                 let written = stack.managed.write(async |managed| request.write(managed).await).await;
                 written.with_context(|| format!("service `{}`", settings.service.name))?;
                 stack.managed.renewed().await?;
@@ -533,7 +548,7 @@ impl<'a> Plan<'a> {
         if is_new || self.options.recreates == Some(false) || before.is_lost_for_good() {
             stack.start_vm(vm).await?;
         } else if before.has_ended() {
-            let request = settings.request(Mode::BootAnew)?;
+            let request = settings.request(Mode::BootAnew)?.guarded_by(stack.safeguard.as_ref());
             stack.managed.write(async |managed| request.write(managed).await).await?;
             if let Err(error) = stack.await_boot(vm, &before).await {
                 let replaced = |state: &Vm| state.spec.as_ref().map(|spec| spec.is.previous.clone());
@@ -544,7 +559,8 @@ impl<'a> Plan<'a> {
             }
         } else {
             if !released::defer_image_volumes(stack, settings, &before).await? {
-                awaited(update(stack.connect().await?, &settings.request(Mode::Update)?, grace, true).await?)?;
+                let request = settings.request(Mode::Update)?.guarded_by(stack.safeguard.as_ref());
+                awaited(update(stack.connect().await?, &request, grace, true).await?)?;
             }
             stack.managed.renewed().await?;
             let now = stack.state_of(vm)?;

@@ -5,12 +5,14 @@
 //! | [`orders`] | writes an order for the agents, and waits for its result |
 //! | [`volumes`] | creates and deletes volumes, and finds the VM that has one |
 //! | [`networks`] | the networks between VMs, and the addresses of their members |
+//! | `safeguard` | takes a snapshot before a new image boots |
 //! | [`protect`] | lets the agents manage a VM, or changes its specification |
 //! | [`stop`] | stops a VM |
 //! | `unsaved` | warns of the files that it loses then |
 //! | `services` | starts the services of a shared VM again after a boot |
 //! | [`update`] | boots it again with a new image or setting |
 //! | [`lifecycle`] | starts, restarts and removes it |
+//! | `rollback` | brings it, or its project, back to a snapshot |
 //! | [`console_output`] | reads its output from its console |
 //! | [`logs`] | merges its output from the files of all agents |
 
@@ -20,6 +22,10 @@ pub mod logs;
 pub mod networks;
 pub mod orders;
 pub mod protect;
+#[doc(hidden)]
+pub mod rollback;
+#[doc(hidden)]
+pub mod safeguard;
 pub(crate) mod services;
 pub mod stop;
 pub(crate) mod unsaved;

@@ -25,6 +25,8 @@ pub(crate) struct Listing {
     pub has_health_check: bool,
     /// Whether it mounts `docker.sock` itself.
     pub has_socket: bool,
+    /// The services that a rollback starts before it, each with whether it must be healthy. Release 0.6 drops them.
+    pub depends_on: Option<BTreeMap<String, bool>>,
 }
 
 /// The services of one VM.

@@ -14,6 +14,8 @@
 //! ROOT/notifications           where notifications go (the same)
 //! ROOT/notified                what was sent there, and what is still to be sent (the same)
 //! ROOT/notifiers/ID-SEQUENCE   the queue of the machines that can send them (ephemeral)
+//! ROOT/snapshots               the snapshots of projects and VMs (the same)
+//! ROOT/snapshot-settings/NAME  the specifications in one of them (persistent; JSON)
 //! ROOT/hosts/HOST              a host whose agent runs (ephemeral; a JSON record)
 //! ROOT/reservations/HOST       changes with every placement on a host, so that two agents cannot place there at once
 //!                              without noticing (persistent)
@@ -37,7 +39,6 @@
 
 mod documents;
 pub mod history;
-#[cfg(feature = "arbiter")]
 pub(crate) mod listings;
 #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
 pub(crate) mod notifications;

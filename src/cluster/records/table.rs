@@ -46,7 +46,6 @@ where
     }
 
     /// The rows with their version, unless that is the `known` one. Only a change costs the arbiters a flush.
-    #[cfg(feature = "arbiter")]
     pub async fn read_if_changed(&self, known: Option<u64>) -> anyhow::Result<Option<(u64, BTreeMap<K, V>)>> {
         let value = self.value.clone();
         let number = spawn_blocking(move || value.peek()).await?.map_err(|error| anyhow!(error))?;
@@ -73,4 +72,11 @@ where
 /// How long each VM's programs may take to end when its host shuts down, in ms. Others get the default.
 pub(crate) fn stop_timeouts(sessions: &Arc<Sessions>) -> Table<String, u64> {
     Table::open(sessions, "stop-timeouts")
+}
+
+/// Whose directory each of Compose's volumes keeps, by the volume's number.
+pub(crate) fn directories<V: Clone + PartialEq + Serialize + DeserializeOwned>(
+    sessions: &Arc<Sessions>,
+) -> Table<u64, V> {
+    Table::open(sessions, "directories")
 }

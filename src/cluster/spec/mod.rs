@@ -35,7 +35,7 @@ pub(crate) use released::GATEWAY_LABEL;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use lockstep_hypervisor::disk::spec::DiskSpec;
+use lockstep_hypervisor::disk::spec::{DiskSpec, Remote};
 use lockstep_hypervisor::keeper;
 use lockstep_hypervisor::net::user::membership::Membership;
 use lockstep_hypervisor::net::user::publish::Ports;
@@ -338,6 +338,15 @@ impl Spec {
     #[doc(hidden)]
     pub fn disk_spec(&self) -> Option<DiskSpec> {
         self.disk.as_ref()?.parse().ok()
+    }
+
+    /// The volumes of storage nodes that are its disk.
+    pub(crate) fn volumes(&self) -> BTreeSet<String> {
+        let Some(DiskSpec { remote: Some(Remote::Chain(first)), also, .. }) = self.disk_spec() else {
+            return BTreeSet::new();
+        };
+        let others = also.iter().filter_map(|image| Some(image.to_str()?.strip_prefix("chain://")?.to_owned()));
+        others.chain([first]).collect()
     }
 
     /// How many images its disk has.

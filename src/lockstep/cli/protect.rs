@@ -58,7 +58,7 @@ use crate::guest;
 pub struct ProtectArgs {
     /// Name of the VM
     #[arg(value_name = "VM")]
-    vm: String,
+    pub(super) vm: String,
     #[command(flatten)]
     pub(super) cluster: ClusterArgs,
     /// The guest: the name of an application in the built-in image (`lockstep run --guest list`), or the path of an ELF

@@ -1,13 +1,17 @@
 //! `lockstep update`: changes a managed VM, and boots it again if the change needs that.
 
 use std::process::ExitCode;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::ensure;
 use clap::builder::Resettable;
 use lockstep_cluster::operations::orders::Managed;
 use lockstep_cluster::operations::protect::Mode;
+use lockstep_cluster::operations::rollback::{Rollback, mention_data};
+use lockstep_cluster::operations::safeguard::Safeguard;
 use lockstep_cluster::operations::update::update;
+use lockstep_cluster::snapshots::Owner;
 use lockstep_hypervisor::process::{GRACE, runtime};
 use lockstep_hypervisor::units;
 
@@ -22,6 +26,8 @@ use super::protect::ProtectArgs;
 ///
 /// The image, the program and the hosts are checked before anything is stopped. If the new version still does not boot,
 /// or ends within its first second, the old one boots again and the command fails. With --no-wait it does not.
+///
+/// Before a new image boots, the VM's volumes get a snapshot, for --with-data.
 #[derive(Clone, Debug, clap::Args)]
 #[command(mut_arg("boot_anew", |option| option.hide(true).help(Resettable::Reset)))]
 pub struct UpdateArgs {
@@ -34,15 +40,51 @@ pub struct UpdateArgs {
     /// their data, so the old version must be able to read what the new one has written
     #[arg(long)]
     rollback: bool,
+    /// With --rollback: go back to the settings and the data from before the last new image. The newer data are kept
+    /// under other names. For a service, use `lockstep compose rollback`
+    #[arg(long, requires = "rollback", conflicts_with_all = settings())]
+    with_data: bool,
+    /// With --with-data: go to this snapshot instead
+    #[arg(long, value_name = "NAME", requires = "with_data", conflicts_with_all = settings())]
+    snapshot: Option<String>,
+    /// Take no snapshot before a new image boots. LOCKSTEP_NO_SNAPSHOT=1 does the same
+    #[arg(long, conflicts_with_all = ["rollback", "with_data", "snapshot"])]
+    no_snapshot: bool,
+}
+
+/// The options that change a setting. A snapshot has all of those.
+fn settings() -> Vec<clap::Id> {
+    static IDS: LazyLock<Vec<clap::Id>> = LazyLock::new(|| {
+        let command = <ProtectArgs as clap::Args>::augment_args(clap::Command::new("protect"));
+        let ids = command.get_arguments().map(|option| option.get_id().clone());
+        ids.filter(|id| !["vm", "arbiter", "no_wait"].contains(&id.as_str())).collect()
+    });
+    IDS.clone()
 }
 
 /// Runs `lockstep update`.
 pub fn run(args: UpdateArgs) -> anyhow::Result<ExitCode> {
-    let UpdateArgs { change, grace, rollback } = args;
+    let UpdateArgs { change, grace, rollback, with_data, snapshot, no_snapshot } = args;
     ensure!(!change.boot_anew, "--boot-anew is an option of `lockstep protect`");
     let amending = change.amending()?;
     let request = amending.request(if rollback { Mode::Rollback } else { Mode::Update })?;
     runtime()?.block_on(async {
-        update(Managed::open(&change.cluster.arbiter).await?, &request, grace, !change.no_wait).await
+        let (managed, vm) = (Managed::open(&change.cluster.arbiter).await?, &change.vm);
+        if with_data {
+            let rollback = Rollback::of_vm(managed, vm, snapshot.as_deref()).await?;
+            rollback.announce().await?;
+            return rollback.run(Some(grace), !change.no_wait).await.map(|()| ExitCode::SUCCESS);
+        }
+        let safeguard = if rollback {
+            mention_data(&managed, vm).map(|()| None)?
+        } else {
+            let owner = Owner::of(vm, managed.vm(&*managed.view()?, vm)?);
+            Safeguard::begin(&managed, owner, !no_snapshot).await
+        };
+        let status = update(managed, &request.guarded_by(safeguard.as_ref()), grace, !change.no_wait).await?;
+        if let Some(safeguard) = safeguard.as_ref().filter(|_| status == ExitCode::SUCCESS) {
+            safeguard.succeed(false).await;
+        }
+        Ok(status)
     })
 }

@@ -8,6 +8,7 @@ mod defaults;
 mod found;
 mod image;
 mod modes;
+pub(super) mod saved;
 mod unchanged;
 
 use std::path::PathBuf;
@@ -24,6 +25,7 @@ use self::modes::Records;
 pub(crate) use self::{bootable::root_here, image::send, unchanged::first_difference};
 use super::networks::Reading;
 use super::orders::Managed;
+use super::safeguard::Safeguard;
 use super::volumes;
 use crate::launch_settings::{Amendment, Disk, Guest, Root};
 use crate::records::{Document, MAX_BYTES};
@@ -99,13 +101,20 @@ pub struct Request<'a> {
     pub backup: Option<&'a str>,
     /// The image that the hosts have got in an earlier attempt.
     sent: OnceLock<Image>,
+    safeguard: Option<&'a Safeguard>,
 }
 
 impl<'a> Request<'a> {
     /// A change of the VM with this name.
     pub fn new(vm: &'a str, mode: Mode, change: &'a dyn Change) -> Self {
         let (root, mounts, method, disk, restart_policy, primary, backup, sent) = Default::default();
-        Request { vm, mode, change, root, mounts, method, disk, restart_policy, primary, backup, sent }
+        Request { vm, mode, change, root, mounts, method, disk, restart_policy, primary, backup, sent, safeguard: None }
+    }
+
+    /// The same request, with a snapshot before it lets a new image boot.
+    #[doc(hidden)]
+    pub fn guarded_by(self, safeguard: Option<&'a Safeguard>) -> Self {
+        Request { safeguard, ..self }
     }
 
     /// The same for a `change` that applies this amendment.
@@ -168,6 +177,10 @@ impl<'a> Request<'a> {
         };
         let spec = spec.with_gateway_label();
         ensure!(spec.to_bytes().len() <= MAX_BYTES, "the specification of `{name}` is longer than {MAX_BYTES} bytes");
+        if let Some(safeguard) = self.safeguard {
+            let wanted = spec.at_next_boot();
+            safeguard.before_write(name, &wanted, found.needs_boot_for(&wanted)).await;
+        }
         // Only a volume that is named now is created: an empty one must not take the place of one that was deleted.
         volumes::provide_replicated(&managed.arbiter, &self.mounts.named).await?;
         let spec = (&spec, found.vm.spec.as_ref().map(|before| before.version));

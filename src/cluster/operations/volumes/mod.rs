@@ -3,6 +3,7 @@
 mod delete;
 mod local;
 pub mod owners;
+pub(crate) mod replace;
 
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use tokio::time::{sleep, timeout};
 use crate::spec::mounts::NamedVolume;
 
 pub(crate) use self::local::data_directory;
+pub(crate) use self::replace::{replace, staged_name};
 pub use delete::delete;
 pub use local::Local;
 

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use lockstep_hypervisor::disk::spec::{DiskSpec, Remote};
 use lockstep_store::catalogue::VolumeRecord;
 
 use crate::spec::Spec;
@@ -10,11 +9,7 @@ use crate::state::{View, Vm};
 
 /// The volumes that are a VM's disk.
 pub fn volumes(spec: &Spec) -> BTreeSet<String> {
-    let Some(DiskSpec { remote: Some(Remote::Chain(first)), also, .. }) = spec.disk_spec() else {
-        return BTreeSet::new();
-    };
-    let others = also.iter().filter_map(|image| Some(image.to_str()?.strip_prefix("chain://")?.to_owned()));
-    others.chain([first]).collect()
+    spec.volumes()
 }
 
 /// The volumes without which a VM does not boot if another one has them.

@@ -203,14 +203,14 @@ pub(super) enum Command {
     },
     /// Save all volumes of the project in a new directory, also while its services run
     ///
-    /// That includes the volumes for directories of the host and for the images' VOLUMEs, with any profile. Each is as
-    /// after a power failure. Stop the services first if several must be of exactly one moment.
+    /// That includes the volumes for directories of the host and for the images' VOLUMEs, with any profile. All are
+    /// of one moment, as after a power failure of all services.
     Backup {
         /// The directory to create
         #[arg(value_name = "DIR")]
         directory: PathBuf,
     },
-    /// Create the project's volumes from a backup: all of them, or none
+    /// Create the project's volumes from a backup: all of them, or none if one is damaged
     Restore {
         /// Also replace volumes that exist, after `down`. They are kept under other names
         #[arg(long)]
@@ -218,6 +218,23 @@ pub(super) enum Command {
         /// The directory that `backup` has created
         #[arg(value_name = "DIR")]
         directory: PathBuf,
+    },
+    /// Go back to the images, settings and data that the project had before its last update
+    ///
+    /// `up` takes a snapshot before it boots a new image. This command says which moment it returns to, and restarts all
+    /// services. The newer data are kept under other names. The project's files are not changed.
+    Rollback {
+        /// Also take this external volume back; may be given several times
+        #[arg(long, value_name = "NAME")]
+        volume: Vec<String>,
+        /// Only say what would change
+        #[arg(long)]
+        dry_run: bool,
+        /// Seconds until a program that does not end by itself is stopped; by default its `stop_grace_period`, or 10
+        #[arg(long, short, value_name = "SECONDS", value_parser = units::duration)]
+        timeout: Option<Duration>,
+        /// Go to this snapshot instead
+        snapshot: Option<String>,
     },
     /// Keep the agent of a machine without a cluster running until Ctrl-C, and print its --arbiter
     Agent,
@@ -329,6 +346,9 @@ pub(super) struct UpArgs {
     /// itself. No volume is deleted. May be given several times
     #[arg(long, value_name = "DIR=VOLUME")]
     pub data_from: Vec<DataChoice>,
+    /// Take no snapshot before a new image boots. LOCKSTEP_NO_SNAPSHOT=1 does the same
+    #[arg(long)]
+    pub no_snapshot: bool,
     #[command(flatten)]
     pub stopped: Stopped,
 }
@@ -355,6 +375,7 @@ impl Command {
             Command::Config { .. }
             | Command::Backup { .. }
             | Command::Restore { .. }
+            | Command::Rollback { .. }
             | Command::Ls { .. }
             | Command::Agent
             | Command::Serve => Vec::new(),

@@ -35,7 +35,8 @@ fn project(args: &ComposeArgs) -> anyhow::Result<Project> {
     (source.files, source.env_files) = (args.file.clone(), args.env_file.clone());
     (source.project_name, source.project_directory) = (args.project_name.clone(), args.project_directory.clone());
     (source.profiles, source.services) = (args.profile.clone(), args.command.services());
-    let needs_all_volumes = matches!(args.command, Command::Backup { .. } | Command::Restore { .. });
+    let needs_all_volumes =
+        matches!(args.command, Command::Backup { .. } | Command::Restore { .. } | Command::Rollback { .. });
     let needs_files = needs_all_volumes
         || matches!(
             args.command,
@@ -89,6 +90,7 @@ fn up(project: &Project, arbiter: Option<&ArbiterUri>, args: UpArgs) -> anyhow::
     options.recreates = choice(args.force_recreate || args.renew_anon_volumes, args.no_recreate);
     (options.removes_orphans, options.renews_anonymous_volumes) = (args.remove_orphans, args.renew_anon_volumes);
     (options.patience, options.data_from) = (args.wait_timeout, args.data_from);
+    options.skips_snapshot = args.no_snapshot;
     images.builds = choice(args.build, args.no_build);
     images.policy = args.pull.map(pull_policy);
     let mut plan = Plan::new(project, arbiter, &options, &mut images)?;
@@ -183,6 +185,9 @@ async fn operate(stack: &Stack<'_>, command: Command) -> anyhow::Result<()> {
         }
         Command::Backup { directory } => stack.backup(&directory).await,
         Command::Restore { replace, directory } => stack.restore(&directory, replace).await,
+        Command::Rollback { volume, dry_run, timeout, snapshot } => {
+            stack.rollback(snapshot.as_deref(), &volume, timeout, dry_run).await
+        }
         Command::Port { protocol, service, port } => {
             Ok(print(&(stack.published_at(&service, port, &protocol)? + "\n"))?)
         }
