@@ -204,8 +204,20 @@ fn all_volumes_of_a_project_are_saved_and_restored() {
     user.gets("compose down");
     rename(user, "saved/shop_v.img", "aside");
     user.is_refused("compose restore --replace saved", "no volume was changed");
-    rename(user, "aside", "saved/shop_v.img");
-    assert!(user.gets("compose restore --replace saved").1.contains("is kept as `shop_v.old"));
+    let mut image = fs::read(user.home.path().join("aside")).unwrap();
+    user.write("saved/shop_v.img", vec![0; image.len()]);
+    user.is_refused("compose restore --replace saved", "checksum is wrong");
+    *image.last_mut().unwrap() ^= 1;
+    user.write("saved/shop_v.img", &image);
+    user.is_refused("compose restore --replace saved", "checksum is wrong");
+    // A copy without holes is intact.
+    *image.last_mut().unwrap() ^= 1;
+    user.write("saved/shop_v.img", &image);
+    define(user, &["db: volumes: [./data:/data, v:/v, /later]"]);
+    user.gets("compose up --no-start");
+    user.gets("compose down");
+    let said = user.gets("compose restore --replace saved").1;
+    assert!(said.contains("is kept as `shop_v.old") && said.contains("lacks the volume `shop_db_"), "{said}");
     user.gets("compose up -d");
     assert_eq!(says(user, "db", "cat /data/file /v/file"), "saved saved");
 }

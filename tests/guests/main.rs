@@ -42,6 +42,7 @@ mod qemu_boot;
 mod qemu_disk;
 mod qemu_net;
 mod smoke;
+mod snapshots;
 mod stock_errors;
 mod streams;
 mod watchdog;

@@ -94,7 +94,7 @@ fn a_stopped_service_keeps_its_image_and_that_of_its_rollback() {
     // With a file of the host, the VM's root image is not the pulled one.
     let service = "{ image: 'app:1', stop_grace_period: 0s, volumes: ['./compose.yaml:/file:ro'] }";
     user.write("compose.yaml", format!("{{ name: shop, services: {{ web: {service} }} }}"));
-    let [previous, current] = [1, 2].map(|number| {
+    let [saved, previous, current] = [0, 1, 2].map(|number| {
         let name = pull(user, number);
         user.gets("compose up -d");
         name
@@ -103,7 +103,8 @@ fn a_stopped_service_keeps_its_image_and_that_of_its_rollback() {
     pull(user, 3);
     let lock = user.home.path().join(".local/share/lockstep/compose/host/daemon.lock");
     eventually("the daemon ends", || File::open(&lock).unwrap().try_lock().ok());
-    prunes(user, "", &[format!("kept {previous} for a rollback"), format!("kept {current} for the VM `shop-web`")]);
+    let kept = [(&saved, "the snapshot update-"), (&previous, "a rollback"), (&current, "the VM `shop-web`")];
+    prunes(user, "", &kept.map(|(name, user)| format!("kept {name} for {user}")));
     user.gets("compose down");
-    prunes(user, "", &[previous, current].map(|name| format!("removed {name}")));
+    prunes(user, "", &[saved, previous, current].map(|name| format!("removed {name}")));
 }

@@ -1,0 +1,195 @@
+//! Tests that a backup is of one moment, and that an update can be taken back with its data.
+
+use std::fs;
+use std::io::Write;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::process::Command;
+
+use lockstep_cluster::state::reader;
+use lockstep_hypervisor::control::hold::Hold;
+use serde_json::json;
+use support::eventually;
+use support::registry::{Image, Layer};
+
+use crate::compose::{arbiter, services};
+use crate::containers::{User, succeeded};
+use crate::pods::{define, project, says};
+
+/// Flushes each number to a journal, and only then to a table on another volume.
+const WRITER: &str = r#"
+#include <fcntl.h>
+#include <stdio.h>
+#include <unistd.h>
+int main(void) {
+    int journal = creat("/journal/n", 0600), table = creat("/table/n", 0600);
+    for (int count = 1;; count++)
+        for (int file = journal; file <= table; file++)
+            if (lseek(file, 0, SEEK_SET) || dprintf(file, "count=%d\n", count) < 0 || fdatasync(file)) return 1;
+}"#;
+
+/// Each version notes its start in the data.
+fn push_versions(user: &User) {
+    let script = "cat /version >>/data/file; sync; exec sleep 999";
+    for number in [1, 2] {
+        let image = Image::busybox(json!({ "Env": ["PATH=/bin"], "Cmd": ["sh", "-c", script] }));
+        let version = Layer::default().file("version", format!("v{number}\n"));
+        user.registry.push(&format!("app:{number}"), &image.with(version.gzip()));
+    }
+}
+
+/// Runs another command than `compose` in the user's private cluster. Returns all that it prints.
+#[track_caller]
+fn does(user: &User, words: &str) -> String {
+    let (printed, said) = succeeded(user.run(words, &[("LOCKSTEP_ARBITER", &arbiter(user))]));
+    printed + &said
+}
+
+/// The snapshots of all volumes.
+fn snapshots(user: &User) -> Vec<String> {
+    let register = lockstep_arbiter::catalogue::open(&arbiter(user).parse().unwrap()).unwrap();
+    let catalogue: lockstep_store::catalogue::Catalogue =
+        serde_json::from_slice(&register.read().unwrap().unwrap().1).unwrap();
+    catalogue.volumes.into_values().flat_map(|volume| volume.snapshots.0.into_keys()).collect()
+}
+
+#[track_caller]
+fn advice<'a>(said: &'a str, before: &str) -> &'a str {
+    said.lines().find_map(|line| line.split_once(before)).unwrap_or_else(|| panic!("{said}")).1
+}
+
+#[test]
+fn a_backup_is_of_one_moment_and_a_killed_one_leaves_nothing() {
+    let project = project(
+        "services: {db: {<<: *small, command: /writer, volumes: ['./writer:/writer:ro', 'j:/journal', 't:/table']}}
+volumes: {j: {x-lockstep: {size: 16M}}, t: {x-lockstep: {size: 16M}}}",
+    );
+    let (user, home) = (&project.0, project.0.home.path());
+    user.write("writer.c", WRITER);
+    assert!(
+        Command::new("gcc").args(["-static", "-o", "writer", "writer.c"]).current_dir(home).status().unwrap().success()
+    );
+    user.gets("compose up -d");
+    let count =
+        || eventually("a count", || says(user, "db", "cat /table/n").strip_prefix("count=")?.parse::<u64>().ok());
+    count();
+
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let view = runtime.block_on(reader::look(&arbiter(user).parse().unwrap())).unwrap();
+    let port = &view.vms["shop-db"].runner().unwrap().control;
+    let (hold, before) = (runtime.block_on(Hold::begin(port)).unwrap(), count());
+    eventually("the hold times out", || (count() > before + 2).then_some(()));
+    let error = runtime.block_on(hold.end()).expect_err("it has written during a hold");
+    assert!(error.to_string().contains("timed out"), "{error}");
+
+    // This backup blocks at its first line.
+    let (_unread, mut full) = UnixStream::pair().unwrap();
+    full.set_nonblocking(true).unwrap();
+    while full.write(b"-").is_ok() {}
+    full.set_nonblocking(false).unwrap();
+    let mut command = user.registry.lockstep(home, &["compose", "backup", "killed"]);
+    let mut blocked = command.current_dir(home).stdout(OwnedFd::from(full)).spawn().unwrap();
+    let has_image = |entry: &fs::DirEntry| entry.path().join("shop_j.img").exists();
+    let partial = eventually("its first image", || fs::read_dir(home).unwrap().flatten().find(has_image)).path();
+    for round in 0..5 {
+        assert!(!user.gets(&format!("compose backup {round}")).1.contains("warning"));
+        let [journal, table] = ["j", "t"].map(|volume| {
+            let image = fs::read(home.join(format!("{round}/shop_{volume}.img"))).unwrap();
+            let text = image.chunks(1024).find_map(|block| block.strip_prefix(b"count=")).unwrap();
+            String::from_utf8_lossy(text).lines().next().unwrap().parse::<u64>().unwrap()
+        });
+        assert!(journal == table || journal == table + 1, "the journal has {journal}, and the table {table}");
+        assert_eq!((partial.exists(), snapshots(user).len()), if round == 0 { (true, 2) } else { (false, 0) });
+        blocked.kill().unwrap();
+        blocked.wait().unwrap();
+    }
+}
+
+#[test]
+fn a_project_goes_back_with_its_images_settings_and_data() {
+    let project = project("");
+    let user = &project.0;
+    push_versions(user);
+    let version = |number: u32, more: &str| {
+        let app = format!("image: 'app:{number}', environment: [N={number}], volumes: ['v:/data', 'shared:/shared']");
+        let file = format!(
+            "name: shop
+x-small: &small {{image: 'app:1', mem_limit: 272m, stop_grace_period: 0s}}
+volumes: {{v: {{x-lockstep: {{size: 16M}}}}, shared: {{external: true}}}}
+services: {{db: {{<<: *small, volumes: ['./db:/data']}}, app: {{<<: *small, {app}, depends_on: [db]}}, {more}}}"
+        );
+        user.write("compose.yaml", file);
+    };
+    let mark = |word: &str| {
+        says(user, "app", &format!("echo {word} | tee /data/mark /shared/mark; sync"));
+        says(user, "db", &format!("echo {word} >/data/mark; sync"));
+    };
+    let state = || {
+        says(user, "app", "echo $N; cat /version /data/mark /shared/mark") + " " + &says(user, "db", "cat /data/mark")
+    };
+    version(1, "");
+    user.gets("compose up -d db");
+    user.is_refused("compose rollback", "has no snapshot");
+    does(user, "volume create shared --size 16M");
+    user.gets("compose up -d --no-snapshot");
+    assert_eq!(snapshots(user), [""; 0]);
+    mark("old");
+
+    user.gets("compose down app");
+    version(2, "extra: {<<: *small, command: sleep 999}");
+    assert!(user.gets("compose up -d").1.contains("lockstep compose rollback"));
+    mark("new");
+    user.gets("compose up -d");
+    assert_eq!(snapshots(user).len(), 3);
+    user.is_refused(&format!("update shop-app --rollback --with-data --arbiter {}", arbiter(user)), "compose rollback");
+    user.is_refused("compose rollback --volume typo", "no volume \"typo\"");
+    assert!(user.gets("compose rollback --dry-run --volume shared").0.contains("volume shared: goes back"));
+    assert_eq!(state(), "2 v2 new new new");
+
+    let (printed, said) = user.gets("compose rollback");
+    assert!(printed.starts_with("shop: going back to the snapshot update-"), "{printed}");
+    assert_eq!((state().as_str(), services(user).len()), ("1 v1 old new old", 2));
+    version(1, "");
+    assert_eq!(user.gets("compose up -d").0, "shop-db: nothing changes\nshop-app: nothing changes\n");
+    user.gets(advice(&said, "to return to the newer data: lockstep "));
+    assert_eq!((state().as_str(), services(user).len()), ("2 v2 new new new", 3));
+    user.gets("compose down --volumes --remove-orphans");
+    user.is_refused("compose rollback", "no snapshot from before its last update");
+}
+
+/// Removes a VM outside of the project, also if the test fails.
+struct Removal<'a>(&'a User);
+
+impl Drop for Removal<'_> {
+    fn drop(&mut self) {
+        self.0.run("rm --force vm", &[("LOCKSTEP_ARBITER", &arbiter(self.0))]);
+    }
+}
+
+#[test]
+fn a_vm_goes_back_to_before_the_first_attempt_at_an_update() {
+    let project = project("");
+    let user = &project.0;
+    push_versions(user);
+    // It keeps the private cluster running.
+    define(user, &["idle: network_mode: none"]);
+    user.gets("compose up -d");
+    let _removal = Removal(user);
+    let update = |words: &str| format!("update vm --grace 0 --arbiter {} {words}", arbiter(user));
+    let has = |data: &str| eventually(data, || (does(user, "exec vm cat /data/file") == data).then_some(()));
+    does(user, "protect vm --backups 0 --memory 272 -v data:/data:size=16M app:1");
+    has("v1\n");
+    user.is_refused(&update("app:2 -- nosuchprogram"), "runs on unchanged");
+    assert_eq!(snapshots(user), [""; 0]);
+    user.is_refused(&update("app:2 --user nobody-there"), "took the snapshot");
+    does(user, "exec vm sh -c | echo converted >/data/file; sync");
+    assert!(user.gets(&update("app:2")).1.contains("still goes back to"));
+    assert!(user.gets(&update("--rollback")).1.contains("--with-data"));
+    assert!(does(user, "exec vm cat /data/file").starts_with("converted"));
+    user.is_refused(&update("--rollback --with-data -e A=1"), "cannot be used with");
+    assert!(user.gets(&update("--rollback --with-data")).1.contains("is kept as `data.old"));
+    has("v1\nv1\n");
+
+    succeeded(user.run(&update("app:2"), &[("LOCKSTEP_NO_SNAPSHOT", "1")]));
+    user.is_refused(&update("--rollback --with-data"), "no snapshot from before its last update");
+}
