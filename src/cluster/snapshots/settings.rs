@@ -7,6 +7,7 @@ use anyhow::{Context, anyhow, ensure};
 use lockstep_arbiter::SharedValue;
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_arbiter::zookeeper::value::Value;
+use lockstep_hypervisor::control::request;
 use lockstep_image::roots::RootId;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
@@ -15,8 +16,9 @@ use zookeeper_client as zk;
 use super::record::{Owner, SavedVolume};
 use crate::records::listings::{self, Listing, Row};
 use crate::records::table::{MAX_BYTES, directories, stop_timeouts};
-use crate::spec::Spec;
-use crate::state::{View, reader};
+use crate::spec::{Guest, Spec};
+use crate::state::replica_status::REPLICA_PATIENCE;
+use crate::state::{View, Vm, reader};
 
 /// All that is needed to create the VMs of a project again, apart from images and volumes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -50,6 +52,18 @@ fn path(sessions: &Sessions, snapshot: &str) -> String {
     format!("{}/snapshot-settings/{snapshot}", sessions.root())
 }
 
+/// The guest of a pod that does not start the services again which have done their job.
+async fn without_finished_jobs(vm: &Vm, spec: &Spec) -> Option<Guest> {
+    let guest = spec.guest.clone()?;
+    let mut options = guest.parsed_options().ok()?;
+    let mut jobs = Vec::from_iter(options.program.skipped_at_boot().map(|container| container.name.clone()));
+    let runner = vm.runner().filter(|_| !jobs.is_empty())?;
+    let services = request::details(&runner.control, REPLICA_PATIENCE).await.ok()?.1.services;
+    jobs.retain(|name| services.iter().any(|it| it.name == *name && it.end.is_some() && !it.has_crashed));
+    options.program.started.retain(|name| !jobs.contains(name));
+    Some(Guest { options: options.words(), ..guest })
+}
+
 impl Settings {
     /// Those that the owner's VMs have in this view.
     pub(crate) async fn capture(sessions: &Arc<Sessions>, view: &View, owner: &Owner) -> anyhow::Result<Self> {
@@ -57,8 +71,9 @@ impl Settings {
         let mut settings = Settings::default();
         for (name, vm) in owner.vms(view) {
             let Some(spec) = vm.spec.as_ref().map(|spec| &spec.is) else { continue };
+            let guest = without_finished_jobs(vm, spec).await.or_else(|| spec.guest.clone());
             let saved = SavedVm {
-                spec: Spec { next_boot: None, previous: None, ..spec.clone() },
+                spec: Spec { guest, next_boot: None, previous: None, ..spec.clone() },
                 is_stopped: vm.stays_down(),
                 listing: listings.remove(name).filter(|row| row.id == spec.id),
                 stop_timeout_ms: timeouts.get(name).copied(),

@@ -40,7 +40,8 @@ pub(in crate::operations) async fn write(managed: &Managed, name: &str, saved: &
     };
     let mut placement = vm.placement.clone().unwrap_or_default().is;
     placement.ended.get_or_insert_with(|| "created".into());
-    if spec.restarts_after(&placement) {
+    // How the replaced version has ended says nothing about this one.
+    if placement.has_crashed() || spec.restarts_after(&placement) {
         placement = Placement { crashes: 0, exits: 0, ..placement };
     }
     let (spec, placement) = ((&spec, vm.spec.map(|it| it.version)), (&placement, vm.placement.map(|it| it.version)));
