@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use crate::lan::{Macvlan, Subnet};
 use crate::model::Declared;
 use crate::relations::CONDITIONS;
+use crate::schedule::{ScheduleSettings, Timing};
 use crate::units::format_duration;
 use crate::{
     FileMount, FileSource, Healthcheck, Port, Project, PullPolicy, Restart, Service, Test, VolumesFrom, service,
@@ -53,6 +54,8 @@ struct Document<'a> {
     secrets: Section<'a>,
     #[serde(skip_serializing_if = "Section::is_empty")]
     configs: Section<'a>,
+    #[serde(rename = "x-lockstep", skip_serializing_if = "Section::is_empty")]
+    own: Section<'a>,
 }
 
 fn document(project: &Project) -> Document<'_> {
@@ -89,8 +92,14 @@ fn document(project: &Project) -> Document<'_> {
         let value = json!({ "name": volume.name, "external": volume.is_external, "x-lockstep": settings });
         document.volumes.insert(key, compact(value));
     }
-    let Document { services, volumes, secrets, configs, .. } = &mut document;
-    [services, volumes, secrets, configs].into_iter().flat_map(Section::values_mut).for_each(escape);
+    if let Some(ScheduleSettings { timing, timezone, keep, to, env_file }) = &project.snapshots {
+        let env_file = env_file.as_deref().map(path);
+        let mut value = compact(json!({ "timezone": timezone, "keep": keep, "to": to, "env_file": env_file }));
+        timing.iter().map(Timing::to_key).for_each(|(key, text)| value[key] = text.into());
+        document.own.insert("snapshots", value);
+    }
+    let Document { services, volumes, secrets, configs, own, .. } = &mut document;
+    [services, volumes, secrets, configs, own].into_iter().flat_map(Section::values_mut).for_each(escape);
     document
 }
 

@@ -55,7 +55,7 @@ fn unknown(key: &str, field: &Field<'_>, place: &str) {
     let hint = || field.report.suggestion(key, known());
     if key.contains(NO_BREAK_SPACE) {
         field.refuse(format!("unknown key; {NO_BREAK_ADVICE}"));
-    } else if place.ends_with("x-lockstep") {
+    } else if place.contains("x-lockstep") {
         field.refuse(format!("unknown key; there are `{}`{}", Vec::from_iter(known()).join("`, `"), hint()));
     } else if key == "x-lockstep" {
         field.refuse("it belongs at the top level, in a service, or in a top-level volume");

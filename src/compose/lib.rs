@@ -28,6 +28,8 @@ mod project;
 mod protection;
 mod relations;
 mod resources;
+#[doc(hidden)]
+pub mod schedule;
 mod service;
 mod source;
 mod table;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use crate::address::Address;
 use crate::lan::Macvlan;
 use crate::limits::{Sysctl, Ulimit};
+use crate::schedule::ScheduleSettings;
 
 /// An application: services, with the networks and volumes that they use.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -33,6 +34,9 @@ pub struct Project {
     pub volumes: BTreeMap<String, Volume>,
     /// The services that share VMs.
     pub groups: Vec<Group>,
+    /// Its scheduled snapshots.
+    #[doc(hidden)]
+    pub snapshots: Option<ScheduleSettings>,
     /// What was accepted, but is not carried out as written. Each is one line.
     pub warnings: Vec<String>,
 }

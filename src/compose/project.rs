@@ -10,7 +10,7 @@ use crate::field::Field;
 use crate::keys::{self, Use};
 use crate::relations::{self, Names};
 use crate::resources::{self, Resources};
-use crate::{Project, Protection, Service, Source, directories, groups, order, protection, service};
+use crate::{Project, Protection, Service, Source, directories, groups, order, protection, schedule, service};
 
 const MAX_SERVICES: usize = 1000;
 
@@ -69,6 +69,7 @@ pub(crate) fn read(source: &Source, report: &Report) -> Result<Project, Problem>
         scaled_to_zero,
         networks,
         volumes,
+        snapshots: schedule::read(&root),
         ..Project::default()
     };
     groups::read(&mut project, &enabled);

@@ -201,6 +201,13 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
         supported("require", "labels that its hosts must have: a mapping, or a list of `KEY=VALUE`"),
     ]),
     (&["services.*.x-lockstep"], &[supported("address", "an [address on the LAN](../guide/lan.md), or `dhcp`")]),
+    (&["x-lockstep"], &[supported("snapshots", "the project's [scheduled backups](../guide/backups.md)")]),
+    (&["x-lockstep.snapshots"], &[
+        supported("at every", "times of day, such as `03:00` or `03:00,15:00`; or an interval, such as `6h`"),
+        supported("timezone", "such as `Europe/Paris`; by default that of the computer that creates the schedule"),
+        supported("keep", "counts for `last`, `hourly`, `daily`, `weekly`, `monthly` and `yearly`"),
+        supported("to env_file", "a restic repository, and a file with its credentials"),
+    ]),
     (&["networks.*", "volumes.*"], &[
         supported("name", "the real name; by default `PROJECT_KEY`"),
         supported("external", "it must exist already, and outlives the project"),

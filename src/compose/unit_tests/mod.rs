@@ -9,6 +9,7 @@ mod lan;
 mod limits;
 mod manual;
 mod refusals;
+mod schedule;
 mod services;
 
 use fixture::Fixture;
