@@ -12,6 +12,7 @@
 //! | [`scheduling`] | decides on which hosts the VMs run |
 //! | [`files`] | the images and recordings that agents keep, and the port that serves them |
 //! | `snapshots` | saves all volumes of a project as of one moment, with its settings |
+//! | `schedules` | when snapshots are taken, which are kept, and where they go |
 //! | [`agent`] | the daemon that starts and protects the VMs of a host |
 //! | [`operations`] | protects, stops and updates VMs, reads their logs, and makes volumes and networks |
 //! | `membership` | how hosts join and leave, and the daemon that runs a host's arbiter and agent |
@@ -20,6 +21,7 @@
 //! | `upgrade` | replaces the processes of an earlier version, one by one |
 //! | `docker_api` | answers at a service's `docker.sock` |
 //! | `compose` | runs the services of a Compose project as VMs |
+//! | `backups` | takes scheduled snapshots, copies them into restic repositories, and restores them |
 //! | `prune` | removes the pulled images that nothing needs |
 //! | `released` | keeps the paths of earlier releases working |
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
@@ -29,6 +31,9 @@
 extern crate lockstep_hypervisor;
 
 pub mod agent;
+#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+#[doc(hidden)]
+pub mod backups;
 #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
 pub mod compose;
 #[cfg(all(test, feature = "arbiter", feature = "store", feature = "tls"))]
@@ -52,6 +57,9 @@ pub mod operations;
 pub mod prune;
 pub mod records;
 mod released;
+#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+#[doc(hidden)]
+pub mod schedules;
 pub mod scheduling;
 #[doc(hidden)]
 pub mod snapshots;

@@ -42,6 +42,7 @@ declare! {
         PODS = "pod", "services that share a VM";
         ANY_CPU = "any-cpu", "pairs of different processors";
         REBOOT_ALONE = "reboot-alone", "a reboot without a backup";
+        SCHEDULES = "schedules", "scheduled snapshots";
         CLUSTER_SHUTDOWN = "cluster-shutdown", "the end of VMs before the majority powers off";
     }
     OF_REPLICAS {

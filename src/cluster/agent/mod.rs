@@ -27,6 +27,7 @@
 //! | `lan` | says through which interfaces VMs can get their addresses |
 //! | `routes` | moves routed addresses to this host |
 //! | [`ingress`] | opens the published ports of all VMs on this host |
+//! | `scheduled` | claims the scheduled snapshots that are due |
 //! | `presence` | publishes the host's record while the agent makes progress |
 //! | `shutdown`, `replica_signals` | what the agent and its replicas do when their host shuts down |
 //! | [`run`] | the daemon; `start` builds the command lines of its processes |
@@ -51,6 +52,8 @@ pub mod reconciler;
 pub mod replica_signals;
 mod routes;
 pub mod run;
+#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+mod scheduled;
 pub(crate) mod shutdown;
 mod start;
 

@@ -173,6 +173,13 @@ pub async fn run_with_space(
     let disk = disk.map_err(|source| ProcessTableError::Directory { path: settings.data.clone(), source })?;
     let mut agent = Agent::new(settings, sessions, processes, following, disk, space);
     agent.routes.command = route_command;
+    #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+    let _scheduler = {
+        let (host, arbiter) = (agent.settings.host.clone(), agent.settings.arbiter.with_password());
+        let images = agent.images.roots().directory().to_owned();
+        let scheduler = super::scheduled::Scheduler::new(agent.sessions.clone(), host, arbiter, images);
+        tokio::task::JoinSet::from_iter([task::any(scheduler.run(agent.views.clone()))])
+    };
     let is_shutdown = async {
         stop.await;
         has_begun().await

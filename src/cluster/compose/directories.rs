@@ -57,6 +57,11 @@ impl Directory<'_> {
             true => note!("created the volume `{volume}` as a copy of {shown} ({})", HumanBytes(bytes)),
             false => note!("created the volume `{volume}`. It is empty, because {shown} does not exist"),
         }
+        let remedy = match project.snapshots.as_ref().and_then(|snapshots| snapshots.to.as_ref()) {
+            Some(repository) => format!("Those in {repository} will"),
+            None => "Back up the volume instead: `x-lockstep.snapshots` with `to`, or lockstep compose backup".into(),
+        };
+        note!("from now on, backups of {shown} no longer have the data. {remedy}");
         if nodes.len() == 1 {
             note!("there is one storage node: the volume is lost with its disk");
         }
@@ -90,6 +95,7 @@ impl Stack<'_> {
                     && let Ok(contents) = directory.contents().await
                 {
                     directory.warn_of_acl(&contents);
+                    note!("`{volume}` begins as a copy of {shown}, whose backups will not have the volume's data");
                 }
                 continue;
             }

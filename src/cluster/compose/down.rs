@@ -212,6 +212,9 @@ impl Stack<'_> {
             }
         }
         self.managed.renewed().await?;
+        if options.deletes_volumes && self.vms(&[])?.is_empty() {
+            crate::schedules::remove(&self.managed.writer.sessions, &self.owner()).await?;
+        }
         if let Some(files) = settings::files_of(project).ok().filter(|files| files.exists())
             && self.vms(&[])?.is_empty()
         {

@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::Xxh3;
 /// The second half of a file system's UUID is the fingerprint of its source, so that goes wherever the volume goes.
 pub(super) const FINGERPRINT_AT: usize = 1024 + 0x70;
 /// Where it has the second in which it was made.
-pub(super) const MADE_AT: usize = 1024 + 0x108;
+pub(crate) const MADE_AT: usize = 1024 + 0x108;
 /// A file system has one inode for so many bytes.
 const BYTES_PER_INODE: u64 = 16 << 10;
 /// Bytes of a file that are copied at a time.
@@ -73,9 +73,7 @@ impl Contents {
 
     /// Makes the file system in a sparse file that has its size. `progress` is told of each number of copied bytes.
     pub fn write(&self, file: &File, progress: impl Fn(u64)) -> anyhow::Result<()> {
-        let mut device = Image { file, bytes: file.metadata()?.len(), error: None };
-        let written = self.format(&mut device, &progress);
-        device.error.map_or(written, |error| Err(error).context("cannot write the temporary copy"))
+        Image::with(file, |device| self.format(device, &progress))
     }
 
     fn format(&self, device: &mut Image<'_>, progress: &dyn Fn(u64)) -> anyhow::Result<()> {
@@ -164,7 +162,7 @@ fn copy_data(system: &mut System<'_, '_>, data: &Data, inode: u32, progress: &dy
 type System<'a, 'b> = FileSystem<&'a mut Image<'b>>;
 
 /// A temporary file, so nothing is flushed.
-struct Image<'a> {
+pub(crate) struct Image<'a> {
     file: &'a File,
     bytes: u64,
     /// Why a request has failed, which the file system does not tell.
@@ -172,6 +170,13 @@ struct Image<'a> {
 }
 
 impl Image<'_> {
+    /// Lets `write` use a file as a device.
+    pub fn with(file: &File, write: impl FnOnce(&mut Image<'_>) -> anyhow::Result<()>) -> anyhow::Result<()> {
+        let mut device = Image { file, bytes: file.metadata()?.len(), error: None };
+        let written = write(&mut device);
+        device.error.map_or(written, |error| Err(error).context("cannot write the temporary copy"))
+    }
+
     fn check(&mut self, result: io::Result<()>) -> Result<(), DeviceError> {
         result.map_err(|error| {
             self.error = Some(error);

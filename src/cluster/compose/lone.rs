@@ -148,7 +148,7 @@ impl Host {
 }
 
 /// Connects to this user's private cluster, and starts it if need be.
-pub(super) async fn open() -> anyhow::Result<(Managed, InUse)> {
+pub(crate) async fn open() -> anyhow::Result<(Managed, InUse)> {
     // Its agent would fail with this message in a log.
     lockstep_machine::machine::vcpu::host_cpuid()?;
     let host = Host::open()?;
@@ -187,7 +187,7 @@ fn mark_of(project: &str) -> anyhow::Result<PathBuf> {
     Ok(volumes::data_directory("compose")?.join("host").join(format!("project-{:016x}", xxh3_64(project.as_bytes()))))
 }
 
-pub(super) fn remember(project: &str) -> anyhow::Result<()> {
+pub(crate) fn remember(project: &str) -> anyhow::Result<()> {
     Ok(fs::write(mark_of(project)?, project)?)
 }
 

@@ -32,7 +32,7 @@ mod data_choice;
 mod directories;
 mod down;
 mod edits;
-mod file_system;
+pub(crate) mod file_system;
 mod host_files;
 mod identity;
 mod image_volumes;
@@ -71,6 +71,7 @@ use crate::state::Vm;
 #[doc(hidden)]
 pub use data_choice::DataChoice;
 pub use down::Down;
+pub(crate) use origin::on_a_thread;
 #[doc(hidden)]
 pub use settings::check::{check, warnings};
 

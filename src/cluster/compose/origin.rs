@@ -72,7 +72,7 @@ impl<'a> Directory<'a> {
 }
 
 /// Unlike a blocking task, the work does not keep an interrupted command from ending.
-pub(super) async fn on_a_thread<T: Send + 'static>(
+pub(crate) async fn on_a_thread<T: Send + 'static>(
     work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
 ) -> anyhow::Result<T> {
     let (done, result) = tokio::sync::oneshot::channel();

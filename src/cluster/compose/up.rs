@@ -30,6 +30,7 @@ use crate::operations::protect::Mode;
 use crate::operations::safeguard::Safeguard;
 use crate::operations::update::update;
 use crate::records::table::stop_timeouts;
+use crate::schedules::{self, Omitted};
 use crate::spec::mounts::NamedVolume;
 use crate::state::Vm;
 use crate::state::writer::Written;
@@ -57,6 +58,9 @@ pub struct Up {
     /// Where the data of directories come from, if that is in doubt.
     #[doc(hidden)]
     pub data_from: Vec<DataChoice>,
+    /// Whether the schedule of snapshots stays as it is.
+    #[doc(hidden)]
+    pub keeps_schedule: bool,
     /// Whether new images boot without a snapshot of the project.
     pub skips_snapshot: bool,
 }
@@ -176,6 +180,7 @@ impl<'a> Plan<'a> {
         if !self.options.skips_start {
             self.check_ports(&stack).await?;
         }
+        let schedule = self.prepare_schedule(&stack).await?;
         self.complete_settings(&stack).await?;
         let old_vms = self.old_vms(&stack)?;
         stack.safeguard = self.safeguard(&stack).await;
@@ -196,6 +201,7 @@ impl<'a> Plan<'a> {
         let is_current = |it: &&Settings| created.contains(&it.vm) || changes && self.options.skips_start;
         stack.update_listings(&Vec::from_iter(self.services.iter().filter(is_current))).await?;
         if self.options.skips_start {
+            self.store_schedule(&stack, schedule).await?;
             return Ok(stack);
         }
         let displaced_to = |vm: &String| Vec::from_iter(self.members(vm).filter(|it| displaced.contains(it)).cloned());
@@ -204,7 +210,8 @@ impl<'a> Plan<'a> {
         for pod in pods.iter().filter(|_| started.is_err()) {
             pod.recover(&stack, &self.services, self.options.grace).await.unwrap_or_else(|error| note!("{error:#}"));
         }
-        started?;
+        // The other services need their backups even if one has failed.
+        started.and(self.store_schedule(&stack, schedule).await)?;
         if let Some(safeguard) = stack.safeguard.take() {
             safeguard.succeed(self.options.services.is_empty()).await;
         }
@@ -217,6 +224,25 @@ impl<'a> Plan<'a> {
         safeguard.more_volumes = self.project.volumes.values().map(|volume| volume.name.clone()).collect();
         safeguard.changes_several = self.vms().count() > 1 && !self.options.skips_start;
         Some(safeguard)
+    }
+
+    async fn prepare_schedule(&self, stack: &Stack<'_>) -> anyhow::Result<Option<schedules::Change>> {
+        let Some(settings) = self.project.snapshots.as_ref().filter(|_| !self.options.keeps_schedule) else {
+            return Ok(None);
+        };
+        let (sessions, view) = (&stack.managed.writer.sessions, stack.managed.view()?);
+        let change = schedules::Change::prepare(sessions, &view, stack.owner(), settings, Omitted::Default).await;
+        let mut change = change.context("x-lockstep.snapshots")?;
+        change.schedule.volumes = self.project.volumes.values().map(|volume| volume.name.clone()).collect();
+        Ok(Some(change))
+    }
+
+    async fn store_schedule(&self, stack: &Stack<'_>, change: Option<schedules::Change>) -> anyhow::Result<()> {
+        match change {
+            Some(change) => change.store(&stack.managed.writer.sessions).await,
+            None if self.options.keeps_schedule => Ok(()),
+            None => schedules::remove(&stack.managed.writer.sessions, &stack.owner()).await,
+        }
     }
 
     async fn start_all(&self, stack: &Stack<'_>, pods: &[Pod<'_>], created: &BTreeSet<String>) -> anyhow::Result<()> {

@@ -34,6 +34,8 @@ pub enum Subject {
     Vm(String),
     /// A volume.
     Volume(String),
+    /// A project of Compose.
+    Project(String),
 }
 
 /// A problem, and what has it.
@@ -134,6 +136,12 @@ pub enum Problem {
     CopyAwaited { volume: String },
     /// The machine's storage node has a current copy of a volume, but is too old to start it without the silent nodes.
     OldNodeWaits { volume: String },
+    /// The last attempt at a scheduled snapshot has failed.
+    ScheduledBackupFailed { owner: String, host: String, error: String },
+    /// A scheduled snapshot is not complete long after its time. `host` is taking it.
+    ScheduledBackupOverdue { due: String, host: Option<String> },
+    /// Expired snapshots could not be deleted several times in a row.
+    RetentionFails { error: String },
 }
 
 impl Finding {
@@ -173,11 +181,16 @@ impl Finding {
             | BackupUnfit { .. }
             | SnapshotsFail { .. }
             | LogLacksRoom
+            | ScheduledBackupFailed { .. }
+            | ScheduledBackupOverdue { .. }
             | LogCatchesUp { .. }
             | NoFailover { .. } => Severity::Risk,
-            SafeMode { .. } | Preemptions { .. } | Advice { .. } | NearlyFull(_) | ServiceLeftDown { .. } => {
-                Severity::Notice
-            }
+            SafeMode { .. }
+            | Preemptions { .. }
+            | Advice { .. }
+            | NearlyFull(_)
+            | RetentionFails { .. }
+            | ServiceLeftDown { .. } => Severity::Notice,
         }
     }
 }
@@ -189,6 +202,7 @@ impl fmt::Display for Finding {
             Subject::Cluster => {}
             Subject::Machine(name) => write!(f, "{name}: ")?,
             Subject::Vm(name) => write!(f, "VM {name}: ")?,
+            Subject::Project(name) => write!(f, "project {name}: ")?,
             Subject::Volume(name) => write!(f, "volume {name}: ")?,
         }
         self.problem.fmt(f)
@@ -328,6 +342,17 @@ impl fmt::Display for Problem {
                 let place = machine.clone().unwrap_or_else(|| format!("storage node {node}"));
                 write!(f, "the copy of its log on {place} counts in no quorum until it has caught up")
             }
+            ScheduledBackupFailed { owner, host, error } => write!(
+                f,
+                "its scheduled backup has failed on {host} ({error}). To retry it now: lockstep snapshots take {owner}"
+            ),
+            ScheduledBackupOverdue { due, host: Some(host) } => {
+                write!(f, "its backup of {due} is overdue: {host} is still taking it. Check the link to the repository")
+            }
+            ScheduledBackupOverdue { due, host: None } => {
+                write!(f, "its backup of {due} is overdue: no agent has begun it (lockstep snapshots list)")
+            }
+            RetentionFails { error } => write!(f, "its expired backups cannot be deleted: {error}"),
             NoFailover { host, arbiter } => write!(f, "{host} cannot use the arbiter: {arbiter}"),
         }
     }

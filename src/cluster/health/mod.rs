@@ -15,6 +15,7 @@
 //! | `log_lag` | finds storage nodes that are still catching up with a machine log |
 //! | `finding` | the problems, their severity, and their texts |
 //! | `safe_mode` | why a VM runs in safe mode, and the remedy |
+//! | `scheduled` | finds scheduled snapshots that have failed or are overdue |
 //! | `survival` | whether the loss of some machines would be survived |
 //! | `machines` | which process is on which machine, and what is wrong with each machine |
 //! | `storage` | the state of volumes and machine logs |
@@ -32,6 +33,8 @@ mod machines;
 mod observation;
 mod progress;
 mod safe_mode;
+#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+mod scheduled;
 mod services;
 mod snapshots;
 mod storage;
@@ -97,6 +100,8 @@ pub fn assess(seen: &Observation) -> Assessment {
     }
     storage::examine(seen, &machines, &mut dependencies, &mut findings);
     let vms = vms::examine(seen, &machines, &mut dependencies, &mut findings);
+
+    findings.extend(seen.schedules.iter().cloned());
 
     let living = machines.living();
     let mut fatal = BTreeMap::<Harm, Vec<String>>::new();

@@ -20,6 +20,7 @@ use lockstep_transport::roster::{self, Roster};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use super::finding::Finding;
 use super::progress::{self, Stall};
 use super::versions::four_letters;
 use super::{log_lag, services};
@@ -78,6 +79,8 @@ pub struct Observation {
     pub(super) agents: BTreeMap<String, HostReport>,
     /// The daemons that answer, by machine.
     pub(super) daemons: BTreeMap<String, Daemon>,
+    /// What is wrong with scheduled snapshots.
+    pub(super) schedules: Vec<Finding>,
     /// The name of this computer, and why it cannot take part.
     pub(super) obstacle: Option<(String, String)>,
 }
@@ -148,6 +151,14 @@ impl Observation {
         let ((catalogue, nodes, new_copies), error) = match storage {
             Ok(storage) => (storage, error),
             Err(error) => (Default::default(), Some(format!("{:#}", anyhow::Error::from(error)))),
+        };
+        #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+        let (replicas, error) = match error {
+            Some(error) => (replicas, Some(error)),
+            None => match super::scheduled::ask(sessions, &view).await {
+                Ok(schedules) => (Observation { schedules, ..replicas }, None),
+                Err(error) => (replicas, Some(format!("{error:#}"))),
+            },
         };
         let daemons = daemons.unwrap_or_default();
         let sick_nodes =

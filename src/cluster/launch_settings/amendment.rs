@@ -91,9 +91,11 @@ pub enum Unset {
     Backup,
     Avoid,
     Require,
+    /// The schedule, which is not in the specification.
+    Snapshots,
 }
 
-const UNSET: [(&str, Unset); 12] = [
+const UNSET: [(&str, Unset); 13] = [
     ("program", Unset::Program),
     ("health", Unset::Health),
     ("cpu", Unset::Cpu),
@@ -106,6 +108,7 @@ const UNSET: [(&str, Unset); 12] = [
     ("backup", Unset::Backup),
     ("avoid", Unset::Avoid),
     ("require", Unset::Require),
+    ("snapshots", Unset::Snapshots),
 ];
 
 impl std::str::FromStr for Unset {
@@ -143,6 +146,7 @@ impl Unset {
                     note!("the program has no volume at {place} (--unset)");
                 }
             }
+            Unset::Snapshots => {}
             Unset::Cpu => launch.processor = Processor::Offered,
             Unset::Disk => launch.disk = None,
             Unset::Net => launch.card = None,

@@ -119,6 +119,8 @@ pub async fn remove(managed: &mut Managed, name: &str, grace: Option<Duration>) 
         delete.await?;
     }
     stop_timeouts(&managed.writer.sessions).change(|all| _ = all.remove(name)).await?;
+    #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+    crate::schedules::remove(&managed.writer.sessions, &crate::snapshots::Owner::Vm(name.into())).await?;
     let forget = async |managed: &Managed| {
         let view = managed.view()?;
         let vm = managed.vm(&view, name)?;

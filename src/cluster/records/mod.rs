@@ -14,6 +14,8 @@
 //! ROOT/notifications           where notifications go (the same)
 //! ROOT/notified                what was sent there, and what is still to be sent (the same)
 //! ROOT/notifiers/ID-SEQUENCE   the queue of the machines that can send them (ephemeral)
+//! ROOT/schedules               the schedules of snapshots, with their credentials and progress (the same)
+//! ROOT/backup-source           the ID that marks this cluster's backups in a repository (the same)
 //! ROOT/snapshots               the snapshots of projects and VMs (the same)
 //! ROOT/snapshot-settings/NAME  the specifications in one of them (persistent; JSON)
 //! ROOT/hosts/HOST              a host whose agent runs (ephemeral; a JSON record)

@@ -10,7 +10,7 @@ pub const GROUPS: [(&str, &[&str]); 7] = [
     ("Commands to record, replay and debug", &["record", "replay", "debug", "save", "log"]),
     (
         "Commands to protect a VM in a cluster",
-        &["protect", "compose", "update", "start", "restart", "place", "unprotect", "forget", "rm"],
+        &["protect", "compose", "update", "snapshots", "start", "restart", "place", "unprotect", "forget", "rm"],
     ),
     ("Commands to protect a VM by hand", &["primary", "backup", "restore", "history"]),
     (

@@ -51,6 +51,8 @@ pub mod resume;
 pub mod run;
 pub mod save;
 pub mod snapshot;
+#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+mod snapshots;
 pub mod status;
 pub mod stop;
 #[cfg(feature = "store")]
@@ -146,6 +148,8 @@ enum Command {
     Update(update::UpdateArgs),
     #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
     Compose(compose::ComposeArgs),
+    #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+    Snapshots(snapshots::SnapshotsArgs),
     Start(lifecycle::StartArgs),
     Restart(lifecycle::RestartArgs),
     Kill(lifecycle::KillArgs),
@@ -287,6 +291,8 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Protect(args) => protect::run(args),
         #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
         Command::Compose(args) => compose::run(args),
+        #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+        Command::Snapshots(args) => snapshots::run(args),
         Command::Start(args) => lifecycle::start(args),
         Command::Restart(args) => lifecycle::restart(args),
         Command::Kill(args) => lifecycle::kill(args),

@@ -152,12 +152,15 @@ pub struct ProtectArgs {
     restart: Option<(bool, Option<RestartPolicy>)>,
     #[command(flatten)]
     keep: KeepLimitArgs,
+    #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+    #[command(flatten)]
+    schedule: super::args::schedule::ScheduleArgs,
     /// Remove settings, before the other options take effect
     ///
     /// `program` (then the image's entry point runs), `entrypoint`, `env=NAME`, `env` (all variables), `workdir`,
     /// `user`, `hostname`, `stop-signal`, `health`, `volume=DIR`, `volume` (all), `tmpfs`, `strace`, `initrd`,
     /// `cpus`, `cpu`, `disk`, `net`, `publish`, `client-addresses`, `log-quorum`, `keep-last`, `primary`, `backup`,
-    /// `ulimit`, `sysctl`, `shm-size`, `read-only`, `address`, `avoid` or `require`.
+    /// `ulimit`, `sysctl`, `shm-size`, `read-only`, `address`, `snapshots`, `avoid` or `require`.
     #[arg(long, value_name = "SETTING,…", value_delimiter = ',')]
     unset: Vec<Unset>,
     /// Boot the guest again after it has ended or was lost. You must be sure that none of its hosts still runs it
@@ -199,10 +202,17 @@ pub fn run(args: ProtectArgs) -> anyhow::Result<ExitCode> {
     let until = (!args.no_wait).then_some(Until::AsSpecified);
     let amending = args.amending()?;
     let request = amending.request(if args.boot_anew { Mode::BootAnew } else { Mode::Change })?;
-    order(&args.cluster.arbiter, &args.vm, until, async |managed| request.write(managed).await)
+    args.with_schedule(|| order(&args.cluster.arbiter, &args.vm, until, async |managed| request.write(managed).await))
 }
 
 impl ProtectArgs {
+    /// Runs the `rest` of the command, and changes the VM's schedule of snapshots.
+    pub(super) fn with_schedule(&self, rest: impl FnOnce() -> anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
+        #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+        let rest = || self.schedule.around(&self.cluster.arbiter, &self.vm, &self.unset, rest);
+        rest()
+    }
+
     /// What these options change.
     pub(super) fn amending(&self) -> anyhow::Result<Amending<'_>> {
         let options = self.program.options()?;
@@ -277,6 +287,10 @@ impl Amending<'_> {
 impl Change for Amending<'_> {
     fn apply(&self, spec: &mut Spec) -> anyhow::Result<()> {
         let launch = self.amendment.apply(&self.args.vm, spec)?;
+        #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+        if self.args.schedule.is_given() {
+            lockstep_cluster::schedules::check_disk(&self.args.vm, spec)?;
+        }
         if (self.amendment.guest.is_some() || !self.amendment.arguments.is_empty())
             && let Guest::Application(name) = &launch.guest
             && let Some(app) = guest::find(name)

@@ -68,7 +68,7 @@ pub fn run(args: UpdateArgs) -> anyhow::Result<ExitCode> {
     ensure!(!change.boot_anew, "--boot-anew is an option of `lockstep protect`");
     let amending = change.amending()?;
     let request = amending.request(if rollback { Mode::Rollback } else { Mode::Update })?;
-    runtime()?.block_on(async {
+    let updated = async {
         let (managed, vm) = (Managed::open(&change.cluster.arbiter).await?, &change.vm);
         if with_data {
             let rollback = Rollback::of_vm(managed, vm, snapshot.as_deref()).await?;
@@ -85,6 +85,7 @@ pub fn run(args: UpdateArgs) -> anyhow::Result<ExitCode> {
         if let Some(safeguard) = safeguard.as_ref().filter(|_| status == ExitCode::SUCCESS) {
             safeguard.succeed(false).await;
         }
-        Ok(status)
-    })
+        anyhow::Ok(status)
+    };
+    change.with_schedule(|| runtime()?.block_on(updated))
 }

@@ -191,7 +191,8 @@ impl<'a> OneOff<'a> {
     /// Starts the dependencies, and gives a VM that has the service's volumes a container for it.
     fn start_others(&self, service: &Service, skips_dependencies: bool, images: &mut Images) -> anyhow::Result<()> {
         let dependencies = Vec::from_iter(service.depends_on.keys().filter(|_| !skips_dependencies).cloned());
-        let mut options = Up { services: dependencies.clone(), skips_dependencies, ..Up::default() };
+        let mut options =
+            Up { services: dependencies.clone(), skips_dependencies, keeps_schedule: true, ..Up::default() };
         if let Some(group) = group_of(self.project, self.service).filter(|_| needs_its_vm(service)) {
             let listed = step(async { self.stack().await?.list(&group.services).await })?;
             if listed.iter().all(|other| other.service != self.service) {

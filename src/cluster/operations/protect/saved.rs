@@ -16,11 +16,16 @@ pub(in crate::operations) fn portable(saved: &Spec) -> Spec {
 /// Fails if the VM could not boot with it, beside the VMs that `others` has.
 pub(in crate::operations) async fn check(view: &View, others: &View, name: &str, saved: &Spec) -> anyhow::Result<()> {
     let (running, saved) = (view.vms.get(name).and_then(|vm| vm.spec.clone()), portable(saved));
-    conflicts::check_network(others, name, &saved)?;
-    conflicts::check_releases(view, &saved)?;
-    bootable::check_hosts(view, name, &saved, true)?;
+    check_cluster(view, others, name, &saved)?;
     bootable::check_guest(view, &running.unwrap_or_default().is, &saved).await?;
     bootable::check_unreplaced(view, &saved).await
+}
+
+/// The part of that which needs no image.
+pub(in crate::operations) fn check_cluster(view: &View, others: &View, name: &str, saved: &Spec) -> anyhow::Result<()> {
+    conflicts::check_network(others, name, saved)?;
+    conflicts::check_releases(view, saved)?;
+    bootable::check_hosts(view, name, saved, true)
 }
 
 /// Writes it for a VM that has ended or does not exist. The VM does not boot yet.

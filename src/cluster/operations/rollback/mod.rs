@@ -21,7 +21,7 @@ use lockstep_hypervisor::process::signalled;
 use lockstep_store::transfer::{Check, Transfer};
 
 pub use self::order::start;
-pub use self::records::install;
+pub use self::records::{check, install};
 use super::orders::Managed;
 use super::protect::saved;
 use super::volumes::{least_used, staged_name, unreachable, wait_for_chain};

@@ -37,6 +37,13 @@ pub(super) fn others(
     Ok(others)
 }
 
+/// Fails if [`install`] would, or if no host could run a VM that then `boots`.
+pub fn check(view: &View, owner: &Owner, settings: &Settings, boots: bool) -> anyhow::Result<()> {
+    let others = others(view, owner, settings, &settings.volumes())?;
+    let mut vms = settings.vms.iter().filter(|_| boots);
+    vms.try_for_each(|(name, vm)| saved::check_cluster(view, &others, name, &saved::portable(&vm.spec)))
+}
+
 /// Stops the owner's VMs, gives each `staged` volume its second name, and replaces the VMs by those of `settings`. They
 /// do not boot yet. The hosts must have their root images.
 pub async fn install(

@@ -24,6 +24,8 @@ pub mod protection;
 pub mod publish;
 pub mod pull;
 pub mod recording;
+#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+pub(super) mod schedule;
 pub mod secrets;
 pub mod settings;
 pub mod solo;

@@ -1,0 +1,210 @@
+//! A backup is two snapshots of restic with the same tag `backup=NAME`. restic also saves a snapshot of files that it
+//! could not all read, so the manifest is written last, and a backup without one does not count.
+//!
+//! ```text
+//! part=files      /lockstep/volumes/VOLUME/…       the files of a volume
+//!                 /lockstep/inodes/VOLUME.jsonl    their attributes, of which `restic dump` drops some
+//!                 /lockstep/disks/VOLUME.img       a volume as a raw image
+//!                 /lockstep/images/DIGEST.img      a root image
+//! part=manifest   /manifest.json
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use lockstep_hypervisor::files::create_private_directory;
+use lockstep_image::roots::RootId;
+use lockstep_store::chain::snapshots::is_name;
+use serde::{Deserialize, Serialize};
+
+use super::restic::{self, TIMEOUT};
+use crate::operations::volumes::data_directory;
+use crate::schedules::record::Schedule;
+use crate::schedules::{Repository, calendar};
+use crate::snapshots::{Owner, Settings};
+
+pub(super) const FORMAT: u32 = 1;
+pub(super) const ROOT: &str = "lockstep";
+pub(super) const MANIFEST: &str = "manifest.json";
+const TAG: &str = "lockstep";
+const MAX_MANIFEST_BYTES: u64 = 64 << 20;
+const PRUNE_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+
+/// Something below [`ROOT`].
+#[derive(Clone, Copy)]
+pub(super) enum Item<'a> {
+    Files(&'a str),
+    Inodes(&'a str),
+    Disk(&'a str),
+    Image(RootId),
+}
+
+impl Item<'_> {
+    /// Its directory and its name.
+    pub fn place(self) -> (&'static str, String) {
+        match self {
+            Item::Files(volume) => ("volumes", volume.into()),
+            Item::Inodes(volume) => ("inodes", format!("{volume}.jsonl")),
+            Item::Disk(volume) => ("disks", format!("{volume}.img")),
+            Item::Image(id) => ("images", format!("{id}.img")),
+        }
+    }
+
+    pub fn path(self) -> String {
+        let (directory, name) = self.place();
+        format!("/{ROOT}/{directory}/{name}")
+    }
+}
+
+/// The directory of this computer for the mount point and for temporary files.
+pub(super) fn scratch() -> anyhow::Result<PathBuf> {
+    let directory = data_directory("backups")?;
+    create_private_directory(&directory).map(|()| directory)
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Manifest {
+    pub format: u32,
+    pub volumes: BTreeMap<String, Volume>,
+    pub images: BTreeSet<RootId>,
+    pub settings: Settings,
+    pub schedule: Schedule,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Volume {
+    pub size: u64,
+    pub form: Form,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Form {
+    Files,
+    Disk,
+    /// No guest has made its file system yet.
+    Blank,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Part {
+    Files,
+    Manifest,
+}
+
+/// What restic's tags and times say about a backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Label {
+    pub name: String,
+    pub owner: Owner,
+    /// Tells the projects of two clusters apart that have one name and one repository.
+    pub cluster: String,
+    /// In seconds since 1970.
+    pub time: u64,
+}
+
+impl Label {
+    /// The options of `restic backup`.
+    pub fn options(&self, part: Part) -> [String; 3] {
+        let owner = match &self.owner {
+            Owner::Project(name) => ("project", name),
+            Owner::Vm(name) => ("vm", name),
+        };
+        // restic's `latest` should be the files.
+        let (part, time) = if part == Part::Files { ("files", self.time) } else { ("manifest", self.time - 1) };
+        let mut tags = form_urlencoded::Serializer::new(String::new());
+        tags.extend_pairs([owner, ("cluster", &self.cluster), ("backup", &self.name)]).append_pair("part", part);
+        [
+            format!("--tag={TAG},{}", tags.finish().replace('&', ",")),
+            format!("--host={TAG}-{}", self.cluster),
+            format!("--time={}", calendar::shown(time).replace('T', " ").replace('Z', "")),
+        ]
+    }
+}
+
+/// A backup, with the IDs of its snapshots.
+#[derive(Clone)]
+pub(super) struct Backup {
+    pub label: Label,
+    files: Option<String>,
+    manifest: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct ResticSnapshot {
+    id: String,
+    time: String,
+    tags: Vec<String>,
+}
+
+impl ResticSnapshot {
+    fn label(&self) -> Option<(Label, Part)> {
+        let pairs = self.tags.iter().flat_map(|tag| form_urlencoded::parse(tag.as_bytes()).into_owned());
+        let mut tags = BTreeMap::<String, String>::from_iter(pairs);
+        let owner = tags.remove("project").map(Owner::Project).or(tags.remove("vm").map(Owner::Vm))?;
+        let time = u64::try_from(self.time.parse::<jiff::Timestamp>().ok()?.as_second()).ok()?;
+        let (part, time) = match tags.get("part")?.as_str() {
+            "files" => (Part::Files, time),
+            "manifest" => (Part::Manifest, time + 1),
+            _ => return None,
+        };
+        Some((Label { name: tags.remove("backup")?, owner, cluster: tags.remove("cluster")?, time }, part))
+    }
+}
+
+/// All backups, also the incomplete ones, the oldest first.
+pub(super) fn list(repository: &Repository) -> anyhow::Result<Vec<Backup>> {
+    let output = restic::run(repository, &["snapshots", "--no-lock", "--json", "--tag", TAG], &[], TIMEOUT)?;
+    let snapshots: Option<Vec<ResticSnapshot>> =
+        serde_json::from_reader(output).context("restic's list of snapshots")?;
+    let mut backups = BTreeMap::new();
+    for snapshot in snapshots.unwrap_or_default() {
+        let Some((label, part)) = snapshot.label() else { continue };
+        let key = (label.time, label.name.clone(), label.cluster.clone());
+        let backup = backups.entry(key).or_insert(Backup { label, files: None, manifest: None });
+        let id = if part == Part::Files { &mut backup.files } else { &mut backup.manifest };
+        *id = Some(snapshot.id);
+    }
+    Ok(backups.into_values().collect())
+}
+
+/// Removes the locks that have not been renewed for half an hour.
+pub(super) fn unlock(repository: &Repository) -> anyhow::Result<()> {
+    restic::run(repository, &["unlock"], &[], TIMEOUT).map(drop)
+}
+
+/// Deletes exactly these backups, and the data that no snapshot uses any more.
+pub(super) fn delete(repository: &Repository, backups: &[&Backup]) -> anyhow::Result<()> {
+    let ids = backups.iter().flat_map(|backup| [&backup.manifest, &backup.files]).flatten().map(String::as_str);
+    let arguments = Vec::from_iter(["forget", "--prune"].into_iter().chain(ids));
+    let forget = || restic::run(repository, &arguments, &[], PRUNE_TIMEOUT).map(drop);
+    if backups.is_empty() { Ok(()) } else { forget().or_else(|_| unlock(repository).and_then(|()| forget())) }
+}
+
+impl Backup {
+    pub fn is_complete(&self) -> bool {
+        self.files.is_some() && self.manifest.is_some()
+    }
+
+    /// restic's ID for the files.
+    pub fn id(&self) -> &str {
+        self.files.as_deref().unwrap_or_default()
+    }
+
+    pub fn manifest(&self, repository: &Repository) -> anyhow::Result<Manifest> {
+        let read = |stream: &mut dyn Read| anyhow::Ok(serde_json::from_reader(stream.take(MAX_MANIFEST_BYTES))?);
+        let id = self.manifest.as_deref().context("the backup is incomplete")?;
+        let value: serde_json::Value = restic::dump(repository, id, &format!("/{MANIFEST}"), read)?;
+        ensure!(
+            value["format"] == FORMAT,
+            "the backup has the format {}, and this program knows {FORMAT}",
+            value["format"]
+        );
+        let manifest: Manifest = serde_json::from_value(value).context(MANIFEST)?;
+        ensure!(manifest.volumes.keys().all(|name| is_name(name)), "{MANIFEST} has an invalid name");
+        Ok(manifest)
+    }
+}

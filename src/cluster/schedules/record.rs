@@ -1,0 +1,238 @@
+//! A schedule with its progress. An agent claims a run by compare-and-set, and holds it while its host's record lasts.
+//! Times are seconds since 1970.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use lockstep_arbiter::zookeeper::Sessions;
+use lockstep_compose::schedule::{Keep, Timing};
+use serde::{Deserialize, Serialize};
+
+use super::calendar::Zone;
+use super::repository::Repository;
+use crate::records::table::Table;
+use crate::snapshots::Owner;
+use crate::state::View;
+
+/// The pause after a failure. It doubles with each one in a row.
+const MIN_BACKOFF_S: u64 = 30;
+const MAX_BACKOFF_S: u64 = 3600;
+/// A snapshot is overdue when the next one is due, within these bounds.
+const MIN_GRACE_S: u64 = 60;
+const MAX_GRACE_S: u64 = 6 * 3600;
+
+/// What the user wants, except for the repository.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Schedule {
+    pub timing: Timing,
+    pub zone: Zone,
+    pub keep: Keep,
+    /// Volumes that are saved although no VM may name them.
+    pub volumes: BTreeSet<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Row {
+    pub owner: Owner,
+    pub schedule: Schedule,
+    pub repository: Option<Repository>,
+    pub progress: Progress,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Progress {
+    /// The earliest time of the schedule that has no snapshot yet.
+    pub due: u64,
+    /// How many runs users have asked for, and how many of those have ended.
+    pub requested: u64,
+    pub answered: u64,
+    pub run: Option<Run>,
+    /// The snapshot that a run copies from. If that run is killed, the next one deletes it.
+    pub temporary: Option<String>,
+    /// The name of the newest complete snapshot at the present destination.
+    pub last: Option<String>,
+    pub failure: Option<Failure>,
+    pub retention_failure: Option<Failure>,
+}
+
+/// An agent's claim.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Run {
+    pub id: u32,
+    pub host: String,
+    /// The number of the agent's process.
+    pub agent: String,
+    pub started: u64,
+    /// [`Progress::requested`] at that time.
+    pub request: u64,
+    /// Whether another agent has begun it.
+    pub is_resumed: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Failure {
+    pub host: String,
+    pub time: u64,
+    pub error: String,
+    /// How many there were in a row.
+    pub count: u32,
+}
+
+/// The result of a run that has made its snapshot.
+#[derive(Clone)]
+pub(crate) struct Taken {
+    pub name: String,
+    pub retention_error: Option<String>,
+}
+
+/// By their [keys](key).
+pub(crate) type Rows = BTreeMap<String, Row>;
+
+pub(crate) fn table(sessions: &Arc<Sessions>) -> Table<String, Row> {
+    Table::open(sessions, "schedules")
+}
+
+pub(crate) fn key(owner: &Owner) -> String {
+    match owner {
+        Owner::Project(name) => format!("project/{name}"),
+        Owner::Vm(name) => format!("vm/{name}"),
+    }
+}
+
+/// Changes the row in which this run holds its claim, if it still does.
+pub(crate) async fn change_claimed(
+    sessions: &Arc<Sessions>,
+    run: u32,
+    change: impl Fn(&mut Row),
+) -> anyhow::Result<()> {
+    table(sessions).change(|rows| rows.values_mut().filter(|row| row.is_claimed_by(run)).for_each(&change)).await
+}
+
+impl Run {
+    pub fn is_alive(&self, view: &View) -> bool {
+        let agent = view.hosts.get(&self.host).and_then(|host| host.record.as_ref());
+        agent.is_some_and(|agent| agent.process.number == self.agent)
+    }
+}
+
+impl Row {
+    pub fn location(&self) -> Option<&str> {
+        self.repository.as_ref().map(|repository| repository.location.as_str())
+    }
+
+    pub fn is_claimed_by(&self, run: u32) -> bool {
+        self.progress.run.as_ref().is_some_and(|claim| claim.id == run)
+    }
+
+    pub fn next_after(&self, time: u64) -> u64 {
+        self.schedule.zone.next(&self.schedule.timing, self.progress.due, time)
+    }
+
+    /// Whether it needs a run, unless it has a live one.
+    pub fn is_due(&self, now: u64) -> bool {
+        let Progress { due, requested, answered, run, failure, .. } = &self.progress;
+        let retry = |failure: &Failure| {
+            let backoff = (MIN_BACKOFF_S << failure.count.saturating_sub(1).min(16)).min(MAX_BACKOFF_S);
+            (failure.time + backoff).min(self.next_after(failure.time))
+        };
+        // A host whose clock was far ahead must not end the schedule.
+        let is_too_late =
+            *due > self.next_after(now + MAX_GRACE_S) || failure.as_ref().is_some_and(|it| it.time > now + MAX_GRACE_S);
+        run.is_some() || requested > answered || is_too_late || failure.as_ref().map_or(*due, retry) <= now
+    }
+
+    pub fn is_overdue(&self, now: u64) -> bool {
+        let due = self.progress.due;
+        now > self.next_after(due).clamp(due + MIN_GRACE_S, due + MAX_GRACE_S)
+    }
+
+    /// Begins a run, or takes over that of a lost agent.
+    pub fn claim(&mut self, id: u32, host: &str, agent: &str, now: u64) {
+        let lost = self.progress.run.take();
+        let (started, request) = lost.as_ref().map_or((now, self.progress.requested), |it| (it.started, it.request));
+        let is_resumed = lost.is_some();
+        self.progress.run = Some(Run { id, host: host.into(), agent: agent.into(), started, request, is_resumed });
+    }
+
+    pub fn finish(&mut self, result: Result<Taken, String>, now: u64) {
+        let Some(run) = self.progress.run.take() else { return };
+        let failure = |before: Option<Failure>, error: String| {
+            let count = before.map_or(1, |before| before.count.saturating_add(1));
+            Failure { host: run.host.clone(), time: now, error, count }
+        };
+        self.progress.answered = run.request;
+        match result {
+            Ok(Taken { name, retention_error }) => {
+                // A run at a user's request leaves the schedule as it is.
+                let next = self.next_after(now.max(run.started));
+                let progress = &mut self.progress;
+                progress.due = if progress.due <= run.started { next } else { progress.due.min(next) };
+                let before = progress.retention_failure.take();
+                progress.retention_failure = retention_error.map(|error| failure(before, error));
+                (progress.last, progress.failure) = (Some(name), None);
+            }
+            Err(error) => self.progress.failure = Some(failure(self.progress.failure.take(), error)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY: u64 = 86_400;
+
+    fn daily(due: u64) -> Row {
+        let (timing, zone) = ("00:00".parse().unwrap(), Zone::find(Some("UTC")).unwrap());
+        let schedule = Schedule { timing, zone, keep: Keep::default(), volumes: BTreeSet::new() };
+        Row {
+            owner: Owner::Vm("db".into()),
+            schedule,
+            repository: None,
+            progress: Progress { due, ..Progress::default() },
+        }
+    }
+
+    fn run(row: &mut Row, now: u64, succeeds: bool) {
+        assert!(row.is_due(now), "{now}");
+        row.claim(1, "a", "1", now);
+        row.finish(succeeds.then(|| Taken { name: "x".into(), retention_error: None }).ok_or("no".into()), now);
+    }
+
+    #[test]
+    fn missed_times_get_one_run_and_failures_are_retried_with_back_off() {
+        let mut row = daily(DAY);
+        assert!(!row.is_due(DAY - 1) && !row.is_overdue(DAY + MAX_GRACE_S) && row.is_overdue(5 * DAY));
+        for (now, pause) in [(5 * DAY, 30), (5 * DAY + 30, 60)] {
+            run(&mut row, now, false);
+            assert!(!row.is_due(now + pause - 1));
+        }
+        run(&mut row, 5 * DAY + 90, true);
+        assert_eq!((row.progress.due, &row.progress.failure), (6 * DAY, &None));
+    }
+
+    #[test]
+    fn a_request_is_answered_only_by_a_run_that_has_begun_after_it() {
+        let mut row = daily(DAY);
+        row.claim(7, "lost", "0", DAY);
+        row.progress.requested += 1;
+        for answered in [0, 1] {
+            run(&mut row, DAY + 9, true);
+            assert_eq!((row.progress.answered, row.progress.due), (answered, 2 * DAY));
+        }
+        assert!(!row.is_due(DAY + 9));
+    }
+
+    #[test]
+    fn a_clock_that_was_far_ahead_does_not_end_the_schedule() {
+        for succeeds in [true, false] {
+            let mut row = daily(DAY);
+            run(&mut row, 900 * DAY, succeeds);
+            run(&mut row, 2 * DAY, true);
+            assert_eq!(row.progress.due, 3 * DAY);
+        }
+    }
+}
