@@ -1,6 +1,8 @@
 //! Follows the guides for several computers: runs each command where its prompt says, and compares its output with the
 //! lines below it, in which `…` stands for any text.
 
+mod backups;
+
 use support::computers::{self, Computers, Layout};
 use support::eventually;
 use support::registry::{Image, Registry};
@@ -311,12 +313,12 @@ fn a_database_is_restored_on_a_new_cluster() {
     let mut site = Site::of(computers);
     // What the guide begins with, on one host.
     let step = |command: &str| Step { computer: String::new(), command: command.into(), shown: Vec::new() };
-    let guide = Page::read("docs/guide/backups.md").steps();
+    let guide = backups::steps().1;
     site.take("host-a", &step("lockstep cluster init"));
     site.take("host-a", guide.iter().find(|step| step.command.starts_with("lockstep protect")).expect("a VM"));
     site.runs("lockstep cluster login host-a TOKEN", &[]);
     site.runs("pg_isready -h host-a", &[]);
     let fill = "create table beats as select generate_series(1, 1000) n";
     site.runs(&format!("PGPASSWORD={PASSWORD} psql -h host-a -U postgres -c '{fill}'"), &[]);
-    site.follows("backups");
+    guide.iter().for_each(|step| site.take(&step.computer, step));
 }

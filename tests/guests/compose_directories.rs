@@ -20,6 +20,7 @@ fn a_writable_directory_is_copied_once_and_outlives_the_project() {
     chown(home.join("data/table"), Some(1000), Some(7)).unwrap();
     let said = user.gets("compose up -d").1;
     assert!(said.contains("as a copy of ./data") && said.contains("./data itself is no longer written"), "{said}");
+    assert!(said.contains("backups of ./data no longer have the data"), "{said}");
     assert!(said.contains("empty, because ./new does not exist") && !said.contains("warning"), "{said}");
     assert_eq!(says(user, "db", "echo one >>/data/table; stat -c %u:%g /data/table; ls /etc/new; sync"), "1000:7");
     assert!(!user.gets("compose up -d").1.contains("warning"));
