@@ -103,7 +103,7 @@ async fn a_client_needs_a_certificate() {
     let calls = async {
         let stream =
             TlsConnector::from(Arc::new(nobody)).connect(server_name(Role::Host), buffered(near, Service::Channel));
-        TlsStream { stream: stream.await?.into(), taken: 0, checked: None }.read_u8().await.map(drop)
+        TlsStream::new(stream.await?.into(), None).read_u8().await.map(drop)
     };
     let mut served = server.accept(far, Service::Channel);
     let (called, answered) = tokio::join!(calls, served.read_u8());
