@@ -21,7 +21,7 @@ SECTIONS {
        page's default address is fixed in the ring 0 code's page tables. */
     stack_guard = .;
     . += 0x1000;
-    . += 0x40000;
+    . += DEFINED(stack_bytes) ? stack_bytes : 0x40000;
     stack_top = .;
 
     .note.pvh : AT(ADDR(.note.pvh) - image_offset) { KEEP(*(.note.pvh)) KEEP(*(.note.lockstep)) } :note :rodata

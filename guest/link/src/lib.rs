@@ -8,7 +8,7 @@ pub fn guest() {
 
 /// The same, with values for symbols of the linker script: `image_base` (the address of the image, instead of 1 MiB),
 /// `image_window` (its virtual address, if that differs: only 2032 MiB), and `heap_limit` (the maximum end of its heap)
-/// or `heap_bytes` (its maximum size).
+/// or `heap_bytes` (its maximum size). `stack_bytes` replaces the stack's 256 KiB.
 pub fn guest_with(symbols: &[(&str, u64)]) {
     for (name, value) in symbols {
         println!("cargo::rustc-link-arg-bins=-Wl,--defsym={name}={value:#x}");

@@ -141,7 +141,7 @@ const NOT_STARTED: u8 = 126;
 fn main(args: Args) -> u8 {
     entry::init();
     pressure::init();
-    memory::kernel_map::init(args.line());
+    memory::kernel_map::init();
     sched::init(DEVICES);
     process::init(process_ends);
     signal::init(dump::write);

@@ -11,7 +11,7 @@ static KEPT: Single<([u8; MAX], usize)> = Single::new(([0; MAX], 0));
 /// Copies the command line from the loader's memory, which the heap may reuse.
 ///
 /// # Safety
-/// `line` is null or points to a null-terminated string.
+/// `line` is null or points to a null-terminated string. There are no [`Args`] yet.
 pub(crate) unsafe fn keep(line: *const c_char) {
     if line.is_null() {
         return;
@@ -33,7 +33,8 @@ impl Args {
     pub(crate) fn new() -> Self {
         let (bytes, length) = &*KEPT.borrow_mut();
         let line = core::str::from_utf8(&bytes[..*length]).unwrap_or("");
-        Args { line: alloc::boxed::Box::leak(line.into()) }
+        // SAFETY: the bytes are in a static, which only `keep` writes.
+        Args { line: unsafe { &*core::ptr::from_ref(line) } }
     }
 
     /// The whole command line.

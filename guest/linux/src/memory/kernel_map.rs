@@ -15,19 +15,17 @@ unsafe extern "C" {
     static unmapped_start: u8;
 }
 
-/// Chooses the pages, before the first address space. Of the boot's heap, only the `command_line` stays mapped.
-pub fn init(command_line: &'static str) {
+/// Chooses the pages, before the first address space. The boot's heap is not among them.
+pub fn init() {
     let (stack_end, text) = (&raw const stack_top as u64, entry::text());
-    let line = command_line.as_bytes().as_ptr_range();
     let parts = [
         // The boot's stack, without its guard page.
         (entry::image_start() + PAGE..stack_end, Access::Write),
         (stack_end..text.end, Access::Read),
         (text.end..&raw const unmapped_start as u64, Access::Write),
-        (line.start as u64..line.end as u64, Access::Read),
     ];
-    let image = parts.into_iter().filter(|(range, _)| !range.is_empty()).flat_map(|(range, access)| {
-        let pages = (range.start & !(PAGE - 1)..range.end).step_by(PAGE as usize);
+    let image = parts.into_iter().flat_map(|(range, access)| {
+        let pages = range.step_by(PAGE as usize);
         pages.map(move |at| (at, Mapping::new(Frame(memory::physical(at)), access, entry::is_kernel(at))))
     });
     page_map::share(image.chain(devices()));

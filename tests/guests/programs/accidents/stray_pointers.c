@@ -40,5 +40,5 @@ int main(void) {
         assert(faults(CALL, at));
     }
     printf("%ld KiB readable, %ld KiB writable\n", readable >> 10, writable >> 10);
-    assert(readable < 5 * MIB && writable < MIB);
+    assert(readable < 4 * MIB && writable < MIB / 2);
 }
