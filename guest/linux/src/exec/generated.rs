@@ -122,6 +122,8 @@ pub fn check(&Registers { rip, rsp, .. }: &Registers, address: u64) {
     if !memory.borrow().area_at(address).is_some_and(|(_, area)| area.protection.execute) {
         return;
     }
+    // Before the first read, so that a host with shadow page tables maps the page only once.
+    memory.borrow().allow_execution(address, true);
     let (found, what) = match area.traits.not_rewritten {
         true => {
             let why = if TOO_LARGE.borrow_mut().contains(&area.name) { " because memory was short" } else { "" };
@@ -149,8 +151,7 @@ pub fn check(&Registers { rip, rsp, .. }: &Registers, address: u64) {
     if area.is_private_memory() {
         patch(rip, start..pages.end);
     }
-    memory.borrow().allow_execution(address, true);
-    // Reading the page has loaded the TLB again.
+    // The TLB may have loaded the old entry again.
     Stale::Rights.flush(true);
     if area.is_private_memory() && memory.borrow().watches < MAX_WATCHES {
         watch(pages, rsp, area.protection.write);
