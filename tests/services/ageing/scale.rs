@@ -48,7 +48,8 @@ impl Guest {
         support::offline::go_offline();
         let directory = tempfile::tempdir().unwrap();
         let image = support::linux::compiled_image(directory.path(), include_str!("scale.c"));
-        let mut command = lockstep("run --memory 272 --ulimit nofile=20000 -p 7000:7000 --pcap pcap".split(' '));
+        let mut command =
+            lockstep("run --memory 272 --ulimit nofile=20000 --net user -p 7000:7000 --pcap pcap".split(' '));
         command.current_dir(&directory);
         if !work.is_empty() {
             let format = "-t ext4 -b 1024 -I 256 -N 300000 disk 1G".split(' ');
