@@ -8,6 +8,9 @@
 //!
 //! A loop that writes at random trips them all at once. It needs a *chain*: one page is the *lead*, and its trip arms
 //! the next lead. The fewer pages the loop writes, the more often it trips, and the cheaper is a preemption instead.
+//!
+//! Quicksort trips all pages of a range, and then stays in it. It needs a *trail*: each trip arms the page of the one
+//! before. That makes every sweep slower, so it is done only for a while after a preemption.
 
 use alloc::vec::Vec;
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -28,6 +31,8 @@ static RETURNED_AT: AtomicU64 = AtomicU64::new(0);
 
 /// The minimum length of a period. Alarms end time slices too.
 const PERIOD_NS: u64 = 8_000_000;
+/// A period also lasts as long as so many flushes. On an overloaded host, each exit waits for a processor.
+const FLUSHES_PER_PERIOD: u64 = 32;
 /// The pages that are armed in a period: as a precaution, while the program needs them, and after a preemption.
 const ARMED_IDLY: usize = 2;
 const ARMED_IN_NEED: usize = 6;
@@ -47,6 +52,11 @@ const NEWEST_HOT: usize = 8;
 const CHEAP_LEADS: usize = 12;
 /// A chain that has become too expensive rests for so many periods.
 const BACKOFF_PERIODS: u64 = 10;
+
+/// A trail is laid for so many periods. In each, it arms so many pages, and the same one so often.
+const TRAIL_PERIODS: u64 = 500;
+const MAX_TRAIL: usize = 32;
+const MAX_TRAIL_REPEATS: usize = 4;
 
 /// With so many hot pages, a chain of any length is better than preemptions: they stand for 1 MiB, or for 4 MiB where a
 /// fault costs exits.
@@ -72,6 +82,9 @@ struct Period {
     leads: usize,
     /// Trips of a lead before which the program has passed safepoints.
     needless_leads: usize,
+    /// The period before had a long chain, which needs no trail.
+    follows_chain: bool,
+    trail: Vec<u64>,
     was_preempted: bool,
 }
 
@@ -81,9 +94,14 @@ pub struct Tripwires {
     /// It has code without safepoints.
     is_on: bool,
     period: Period,
-    /// The numbers of the periods in which the need and the back-off end.
+    /// The numbers of the periods in which the need, the back-off and the trail end.
     needed_until: u64,
     rests_until: u64,
+    trails_until: u64,
+    /// A moving average of the time that a flush takes.
+    flush_ns: u64,
+    /// The page of the last trip.
+    tripped: Option<u64>,
     /// The time of the newest event at the last trip.
     tripped_ns: u64,
     /// The time of an event since which only trips have passed safepoints.
@@ -107,6 +125,7 @@ impl Tripwires {
     pub fn note_preemption(&mut self, thread: u32) {
         (self.is_on, self.period.was_preempted) = (true, true);
         self.needed_until = self.period.number + NEED_PERIODS;
+        self.trails_until = self.period.number + TRAIL_PERIODS;
         if self.period.lead.is_some() {
             // The thread has turned to other pages.
             self.hot.retain(|hot| hot.thread != thread);
@@ -121,10 +140,20 @@ impl Tripwires {
         self.period.number < self.rests_until
     }
 
+    fn is_period_over(&self, now_ns: u64) -> bool {
+        now_ns >= self.period.began_ns + PERIOD_NS.max(FLUSHES_PER_PERIOD * self.flush_ns)
+    }
+
+    /// The period's pages are armed. The clock moves only at events, so only an average of many flushes is right.
+    fn note_flush(&mut self, now_ns: u64) {
+        self.flush_ns = (31 * self.flush_ns + (now_ns - self.period.began_ns).min(PERIOD_NS)) / 32;
+    }
+
     /// Returns how many pages to arm.
     fn begin_period(&mut self, now_ns: u64) -> usize {
         let (number, was_preempted) = (self.period.number + 1, self.period.was_preempted);
-        self.period = Period { number, began_ns: now_ns, ..Period::default() };
+        let follows_chain = self.period.leads >= CHEAP_LEADS;
+        self.period = Period { number, began_ns: now_ns, follows_chain, ..Period::default() };
         self.hot.retain(|hot| number < hot.period + HOT_PERIODS);
         match (was_preempted && !self.rests(), self.is_needed()) {
             (true, _) => ARMED_AFTER_PREEMPTION,
@@ -150,6 +179,17 @@ impl Tripwires {
         if self.period.lead.take_if(|lead| lead.page == page || lead.thread != thread).is_some() && !was_quiet {
             self.period.needless_leads += 1;
         }
+    }
+
+    /// The page that a trip adds to the trail.
+    fn extend_trail(&mut self, tripped: u64, was_quiet: bool) -> Option<u64> {
+        let page = self.tripped.replace(tripped).filter(|&before| was_quiet && before != tripped)?;
+        let Period { number, follows_chain, trail, .. } = &mut self.period;
+        let has_room = trail.len() < MAX_TRAIL && trail.iter().filter(|&&it| it == page).count() < MAX_TRAIL_REPEATS;
+        (*number < self.trails_until && !*follows_chain && has_room).then(|| {
+            trail.push(page);
+            page
+        })
     }
 
     /// Chooses the lead after a trip, if one is due. Also returns how many other pages to arm, to find more hot ones.
@@ -187,8 +227,7 @@ pub fn is_quiet() -> bool {
 impl Memory {
     /// Called at the end of each time slice.
     pub fn arm_tripwires(&mut self) {
-        let is_due = |wires: &Tripwires| clock::coarse_ns() >= wires.period.began_ns + PERIOD_NS;
-        if !self.tripwires.is_on || ENABLED.load(Relaxed) == 0 || !is_due(&self.tripwires) {
+        if !self.tripwires.is_on || ENABLED.load(Relaxed) == 0 || !self.tripwires.is_period_over(clock::coarse_ns()) {
             return;
         }
         for _ in 0..self.tripwires.begin_period(clock::coarse_ns()) {
@@ -197,6 +236,8 @@ impl Memory {
         }
         if !self.tripwires.period.armed.is_empty() {
             self.map.flush();
+            safepoint();
+            self.tripwires.note_flush(clock::coarse_ns());
         }
     }
 
@@ -208,9 +249,23 @@ impl Memory {
         }
         self.tripwires.note_trip(page, thread, was_quiet, clock::coarse_ns());
         let armed = self.tripwires.period.armed.len();
-        while ENABLED.load(Relaxed) != 0
-            && let Some((lead, others)) = self.tripwires.next_lead(page, thread)
-        {
+        if ENABLED.load(Relaxed) != 0 {
+            self.arm_after(page, thread, was_quiet);
+        }
+        if self.tripwires.period.armed.len() > armed {
+            self.map.flush();
+        } else {
+            Stale::Rights.flush(true);
+        }
+        true
+    }
+
+    /// Continues the trail and the chain after the trip of this page.
+    fn arm_after(&mut self, page: u64, thread: u32, was_quiet: bool) {
+        if let Some(before) = self.tripwires.extend_trail(page, was_quiet) {
+            self.arm(before);
+        }
+        while let Some((lead, others)) = self.tripwires.next_lead(page, thread) {
             self.tripwires.period.lead = self.arm(lead.page).then_some(lead);
             for _ in 0..others {
                 let is_new = |other: &u64| *other != page && self.tripwires.hot.iter().all(|hot| hot.page != *other);
@@ -219,12 +274,6 @@ impl Memory {
                 }
             }
         }
-        if self.tripwires.period.armed.len() > armed {
-            self.map.flush();
-        } else {
-            Stale::Rights.flush(true);
-        }
-        true
     }
 
     /// Returns false if the page is no writable data. Otherwise the caller flushes the TLB.
