@@ -110,8 +110,9 @@ impl Vm {
     pub(crate) fn is_to_boot(&self) -> bool {
         let Some(spec) = &self.spec else { return false };
         self.placement.as_ref().map(|placement| &placement.is).map_or(self.generation() == 0, |it| {
-            // A primary that has lost its first backup has used the permission up.
-            let waits = self.sides.iter().any(|replica| matches!(replica.state, Phase::Waiting | Phase::Preparing));
+            // A primary uses the permission up before its guest starts.
+            let waits =
+                self.sides.iter().any(|it| matches!(it.state, Phase::Waiting | Phase::Claiming | Phase::Preparing));
             spec.is.restarts_after(it) || (it.ended.is_none() && (waits || it.boot == Some(self.generation())))
         })
     }
@@ -295,6 +296,13 @@ mod tests {
     #[test]
     fn a_replica_that_has_not_reported_yet_does_not_run_the_vm() {
         assert_eq!(vm(0, &[replica("b", Role::Unprotected, Phase::Unknown, 0)]).runner(), None);
+    }
+
+    #[test]
+    fn a_vm_is_still_to_boot_when_its_primary_has_just_won() {
+        let placement = Some(Versioned { is: Placement { boot: Some(0), ..Placement::default() }, version: 0 });
+        let won = vm(1, &[replica("a", Role::Waiting, Phase::Claiming, 0)]);
+        assert!(Vm { spec: Some(Versioned::default()), placement, ..won }.is_to_boot());
     }
 
     #[test]
