@@ -170,3 +170,23 @@ fn after_failed_restores_the_advice_names_the_host_that_wrote_the_log() {
     }
     assert!(failures > 2);
 }
+
+#[test]
+fn hosts_that_need_long_to_start_a_replica_get_that_time_in_the_end() {
+    const START_S: u64 = 20;
+    for machines in [ONE, THREE] {
+        let (mut view, mut times) = (cluster(machines, &[service(None)], InjectedBug::None).view(), Times::default());
+        let (mut chosen, mut since_s) = (None, 0);
+        let has_started = (0..300).any(|now_s| {
+            times.look(now_s * 1_000_000_000, &view);
+            if let Some(Act::Place(place)) = decide(&view, "h0", &times).pop() {
+                if place.placement.primary != chosen {
+                    (chosen, since_s) = (place.placement.primary.clone(), now_s);
+                }
+                view.vms.get_mut("vm0").unwrap().placement.get_or_insert_default().is = place.placement;
+            }
+            chosen.is_some() && now_s >= since_s + START_S
+        });
+        assert!(has_started, "{view:?}");
+    }
+}

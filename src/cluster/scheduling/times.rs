@@ -11,7 +11,7 @@ use lockstep_replication::phase::Phase;
 
 use super::processors::Kind;
 use super::sick_disk;
-use crate::records::placement::{Out, Placement};
+use crate::records::placement::{Out, Placement, Why};
 use crate::records::{Host, Replica};
 use crate::state::{Condition, View, Vm};
 
@@ -160,6 +160,12 @@ fn boot_patience_ns(vm: &Vm) -> u64 {
     patience_ns(vm).max(PATIENCE_NS + (bytes >> 20) * PATIENCE_PER_MIB_NS)
 }
 
+/// Doubles a time limit with each failure of a chosen host. Otherwise hosts that are only slow would never succeed.
+fn backed_off(limit_ns: u64, placement: &Placement) -> u64 {
+    let failed = placement.out.iter().filter(|out| out.why == Why::Failed && placement.names(&out.host));
+    limit_ns.saturating_mul(1 << failed.map(|out| out.times).max().unwrap_or(0).min(RETRY_DOUBLINGS))
+}
+
 fn stage(vm: &Vm) -> Stage {
     let backup = vm.placement.as_ref().and_then(|placement| placement.is.backup.as_ref());
     let protector = || vm.runner().and_then(|replica| replica.peer.as_ref());
@@ -190,7 +196,7 @@ impl Times {
                 since_ns: now_ns,
                 stage,
                 failed_transfers: 0,
-                patience_ns: boot_patience_ns(vm),
+                patience_ns: backed_off(boot_patience_ns(vm), placement),
             };
             let placed = self.placed.entry(name.clone()).or_insert_with(fresh);
             if placed.number != placement.number {
@@ -203,7 +209,7 @@ impl Times {
             }
             placed.stage = stage;
             if vm.runner().is_some() {
-                placed.patience_ns = patience_ns(vm);
+                placed.patience_ns = backed_off(patience_ns(vm), placement);
             }
             for entry in &placement.out {
                 let key = (name.clone(), entry.host.clone());
