@@ -12,6 +12,9 @@ const HOSTS: [&str; 3] = ["a", "b", "c"];
 const MEMORY_MIB: u64 = 300;
 /// More is read in several passes. The guest cannot cache such a file.
 const MAX_FILE_MIB: u64 = 512;
+/// Columns of `/proc/net/dev`.
+const RECEIVED: u8 = 2;
+const SENT: u8 = 10;
 
 struct Site(Computers);
 
@@ -42,17 +45,19 @@ impl Site {
             .map(|it| it.as_u64().unwrap())
     }
 
-    fn sent_mib(&self) -> u64 {
-        self.0.run("a", "awk '/eth0/ { print $10 }' /proc/net/dev").trim().parse::<u64>().unwrap() >> 20
+    /// A counter of a host's link.
+    fn mib(&self, host: &str, column: u8) -> u64 {
+        self.0.run(host, &format!("awk '/eth0/ {{ print ${column} }}' /proc/net/dev")).trim().parse::<u64>().unwrap()
+            >> 20
     }
 
     /// Runs a command that may replace so many of `bulk`'s backups. Returns its output, and the MiB that `a` has sent.
     #[track_caller]
     fn survives(&self, command: &str, new_backups: u64) -> (String, u64) {
-        let ([bulk, other, epoch], before, began) = (self.generations(), self.sent_mib(), Instant::now());
+        let ([bulk, other, epoch], before, began) = (self.generations(), self.mib("a", SENT), Instant::now());
         let output = self.0.run("you", command);
         let (took, after) = (began.elapsed(), self.generations());
-        let sent = self.sent_mib() - before;
+        let sent = self.mib("a", SENT) - before;
         println!("{sent} MiB sent in {took:.1?}: {command}");
         assert_eq!(
             after,
@@ -86,13 +91,18 @@ fn writes_reads_and_a_transfer_cost_no_replica() {
     site.generations();
     site.0.run("you", "lockstep place bulk --primary a --backup b");
     let read = "lockstep exec bulk -- sh -c 'md5sum </data/file'";
+    let (received, relayed) = (site.mib("a", RECEIVED), site.mib("b", SENT));
     for _ in 0..total_mib.div_ceil(file_mib) {
         let (output, sent_mib) = site.survives(read, 0);
         assert_eq!(output, digest);
         assert!(sent_mib >= file_mib / 2, "the file was cached");
     }
+    let (received, relayed) = (site.mib("a", RECEIVED) - received, site.mib("b", SENT) - relayed);
+    assert!(received < relayed, "the primary has fetched {received} MiB, and the backup has relayed {relayed}");
 
-    // The file is now in its memory.
-    site.survives("lockstep place bulk --backup c", 1);
-    assert_eq!(site.survives(read, 0).0, digest);
+    // The transfer includes what it has cached. A large file is read from the volume again meanwhile.
+    assert_eq!(
+        site.survives(&format!("{read} & lockstep place bulk --backup c >/dev/null 2>&1; wait $!"), 1).0,
+        digest
+    );
 }
