@@ -213,7 +213,12 @@ pub(super) fn build(list: &File, archive: &mut dyn Read, root: &str, image: &Fil
             let differs = || format!("{} differs from the backup's list", String::from_utf8_lossy(path));
             let inode = resolve(&mut system, path.strip_prefix(&root.as_bytes()[1..]).with_context(differs)?);
             let inode = inode.with_context(differs)?;
-            ensure!(system.attributes(inode)?.size == size, "{}", differs());
+            let listed = system.attributes(inode)?;
+            // restic dumps some special files as empty regular ones.
+            if listed.file_type != FileType::Regular {
+                return Ok(());
+            }
+            ensure!(listed.size == size, "{}", differs());
             filled += 1;
             copy_sparsely(contents, |at, data| Ok(system.write(inode, at, data)?)).map(drop)
         })?;

@@ -75,7 +75,11 @@ impl Download {
     pub fn volume(&self, name: &str, volume: Volume) -> anyhow::Result<File> {
         let (list, root, mut size) = match volume.form {
             Form::Blank => return Ok(self.empty(volume.size)?),
-            Form::Disk => return self.file(Item::Disk(name)),
+            Form::Disk => {
+                let image = self.file(Item::Disk(name))?;
+                ensure!(image.metadata()?.len() == volume.size, "its image is cut off");
+                return Ok(image);
+            }
             Form::Files => (self.file(Item::Inodes(name))?, Item::Files(name).path(), volume.size),
         };
         let is_full = |error: &anyhow::Error| error.downcast_ref::<ext4::Error>() == Some(&ext4::Error::NoSpace);
