@@ -11,7 +11,8 @@ use lockstep_image::roots::RootId;
 use lockstep_machine::os::task;
 use lockstep_store::catalogue::Catalogue;
 use lockstep_store::link;
-use lockstep_store::space::FileSystem;
+#[cfg(feature = "store")]
+use lockstep_store::machine_log::retention::is_short_for_volumes;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
@@ -23,6 +24,12 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// How often the storage nodes are asked whether they are full. Not every node has an agent beside it.
 const NODE_INTERVAL: Duration = Duration::from_secs(30);
 
+/// This program runs no storage nodes.
+#[cfg(not(feature = "store"))]
+fn is_short_for_volumes(_: &std::path::Path) -> std::io::Result<bool> {
+    Ok(false)
+}
+
 /// The task ends when this is dropped.
 pub(crate) struct Upkeep {
     images: watch::Receiver<Option<BTreeSet<RootId>>>,
@@ -30,7 +37,7 @@ pub(crate) struct Upkeep {
 }
 
 impl Upkeep {
-    /// A storage node at the IP `address` has its data on the file system of `directory`.
+    /// A storage node at the IP `address` has its data in `directory`, or beside it.
     pub fn start(sessions: Arc<Sessions>, address: String, directory: PathBuf) -> Self {
         let ((sender, images), mut tasks) = (watch::channel(None), JoinSet::new());
         let (version, rows, snapshots) = Default::default();
@@ -94,15 +101,15 @@ impl Task {
         snapshots.expire(None, &short).await
     }
 
-    /// The volumes on this host if its disk is down to its reserve, and those on nodes that are full.
+    /// The volumes on this host if its disk is nearly full, and those on nodes that are full.
     async fn short_volumes(&mut self, catalogue: &Catalogue) -> anyhow::Result<BTreeSet<u64>> {
         let directory = self.directory.clone();
-        let disk = spawn_blocking(move || FileSystem::of(&directory)).await??;
+        let is_short = spawn_blocking(move || is_short_for_volumes(&directory)).await??;
         let (asks, mut nodes) = (self.asked_at.elapsed() >= NODE_INTERVAL, Vec::new());
         for (id, node) in &catalogue.nodes {
             let ip = node.address.rsplit_once(':').map(|(ip, _port)| ip.trim_matches(['[', ']']));
             let state = if asks { timeout(INTERVAL, link::state_of(node)).await.ok().flatten() } else { None };
-            if (ip == Some(self.address.as_str()) && disk.free < disk.reserve()) || state.is_some_and(|it| it.is_full) {
+            if (ip == Some(self.address.as_str()) && is_short) || state.is_some_and(|it| it.is_full) {
                 nodes.push(*id);
             }
         }

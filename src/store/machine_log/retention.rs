@@ -333,6 +333,22 @@ pub(super) fn room(directory: &Path, number: u64) -> io::Result<Room> {
     Ok(Room { spare: disk.free.saturating_sub(disk.last_reserve()), file_system: disk.identity(), ..room })
 }
 
+/// Whether the volumes of the node with the directory `data` are about to run out of space, even if its history gives
+/// way. They must leave room for the next snapshot of a log.
+#[doc(hidden)]
+pub fn is_short_for_volumes(data: &Path) -> io::Result<bool> {
+    let (disk, directory, mut snapshot, mut history) = (FileSystem::of(data)?, data.join(LOGS), 0, 0);
+    // A disk that is half empty is not worth listing the logs for.
+    if disk.free < disk.size / 2 && directory.exists() {
+        for (_, log) in files::logs(&directory).map_err(io::Error::other)? {
+            let bytes = LogBytes::of(&log)?;
+            snapshot = bytes.newest.max(snapshot);
+            history += bytes.old_snapshots + bytes.old_entries;
+        }
+    }
+    Ok(disk.free + history < disk.reserve().saturating_add(2 * snapshot))
+}
+
 /// Counts the volumes, machine logs, history and images of the node with the directory `data`. It need not run.
 pub fn count(data: &Path, tally: &mut Tally) -> io::Result<()> {
     tally.add(data, Kind::Volumes, bytes_below(&data.join(BLOCKS)) + bytes_below(&data.join(INDEX)), 0)?;
