@@ -130,17 +130,20 @@ services: {{db: {{<<: *small, volumes: ['./db:/data']}}, app: {{<<: *small, {app
     version(1, "");
     user.gets("compose up -d db");
     user.is_refused("compose rollback", "has no snapshot");
-    does(user, "volume create shared --size 16M");
+    does(user, "volume create shared --size 16M --chain 1");
     user.gets("compose up -d --no-snapshot");
     assert_eq!(snapshots(user), [""; 0]);
     mark("old");
 
     user.gets("compose down app");
-    version(2, "extra: {<<: *small, command: sleep 999}");
-    assert!(user.gets("compose up -d").1.contains("lockstep compose rollback"));
+    let extra = "extra: {<<: *small, depends_on: {job: {condition: service_completed_successfully}}}";
+    version(2, &format!("job: {{<<: *small, command: 'false'}}, {extra}"));
+    user.is_refused("compose up -d", "took the snapshot");
     mark("new");
+    version(2, "extra: {<<: *small, image: 'app:2', command: sleep 999}");
+    assert!(user.gets("compose up -d --remove-orphans").1.contains("`lockstep compose rollback` still goes back to"));
     user.gets("compose up -d");
-    assert_eq!(snapshots(user).len(), 3);
+    assert_eq!(snapshots(user).len(), 2 * 3);
     user.is_refused(&format!("update shop-app --rollback --with-data --arbiter {}", arbiter(user)), "compose rollback");
     user.is_refused("compose rollback --volume typo", "no volume \"typo\"");
     assert!(user.gets("compose rollback --dry-run --volume shared").0.contains("volume shared: goes back"));
@@ -167,7 +170,7 @@ impl Drop for Removal<'_> {
 }
 
 #[test]
-fn a_vm_goes_back_to_before_the_first_attempt_at_an_update() {
+fn a_vm_goes_back_with_its_data_only_when_asked() {
     let project = project("");
     let user = &project.0;
     push_versions(user);
@@ -176,14 +179,16 @@ fn a_vm_goes_back_to_before_the_first_attempt_at_an_update() {
     user.gets("compose up -d");
     let _removal = Removal(user);
     let update = |words: &str| format!("update vm --grace 0 --arbiter {} {words}", arbiter(user));
-    let has = |data: &str| eventually(data, || (does(user, "exec vm cat /data/file") == data).then_some(()));
+    let has =
+        |data: &str| eventually(data, || (does(user, "exec vm sh -c | cat /data/file; true") == data).then_some(()));
     does(user, "protect vm --backups 0 --memory 272 -v data:/data:size=16M app:1");
     has("v1\n");
     user.is_refused(&update("app:2 -- nosuchprogram"), "runs on unchanged");
     assert_eq!(snapshots(user), [""; 0]);
-    user.is_refused(&update("app:2 --user nobody-there"), "took the snapshot");
+    assert!(user.gets(&update("app:2")).1.contains("took the snapshot"));
+    has("v1\nv2\n");
     does(user, "exec vm sh -c | echo converted >/data/file; sync");
-    assert!(user.gets(&update("app:2")).1.contains("still goes back to"));
+    assert!(user.gets(&update("app:1")).1.contains("still goes back to"));
     assert!(user.gets(&update("--rollback")).1.contains("--with-data"));
     assert!(does(user, "exec vm cat /data/file").starts_with("converted"));
     user.is_refused(&update("--rollback --with-data -e A=1"), "cannot be used with");
