@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::Sessions;
+use lockstep_compose::Project;
 use lockstep_ext4::{FileSystem, FileType};
 use lockstep_hypervisor::output::wait::Wait;
 use serde::Serialize;
@@ -76,9 +77,14 @@ fn is_meant(owner: &Owner, name: Option<&str>) -> bool {
     name.is_none_or(|name| name == owner.name() || name == key(owner))
 }
 
-/// A volume by its name, or by its key in the project's files.
+/// A volume by its name, by its key in the project's files, or by the directory that it keeps there.
 fn volume_in<V>(volumes: &BTreeMap<String, V>, owner: &Owner, name: &str) -> anyhow::Result<String> {
-    let found = [name.to_owned(), format!("{}_{name}", owner.name())].into_iter().find(|it| volumes.contains_key(it));
+    let mut project = Project::default();
+    project.name = owner.name().into();
+    let of_directory = project.directory_volume(Path::new(name.trim_start_matches("./").trim_end_matches('/')));
+    let found = [name.to_owned(), format!("{}_{name}", owner.name()), of_directory]
+        .into_iter()
+        .find(|it| volumes.contains_key(it));
     let all = || Vec::from_iter(volumes.keys().map(String::as_str)).join(", ");
     found.with_context(|| format!("the snapshot has no volume `{name}`. It has: {}", all()))
 }
@@ -296,6 +302,20 @@ impl Library {
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
                 notice = wait.notice() => note!("{notice}"),
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_is_found_as_the_compose_file_names_it() {
+        let (named, of_directory) = ("shop_data", "shop_dir-data-d57d5d1e");
+        let volumes = BTreeMap::from([(named.to_owned(), ()), (of_directory.to_owned(), ())]);
+        for (written, meant) in [(named, named), ("data", named), ("./data/", of_directory)] {
+            assert_eq!(volume_in(&volumes, &Owner::Project("shop".into()), written).unwrap(), meant);
         }
     }
 }

@@ -83,7 +83,7 @@ enum Command {
     Get {
         #[command(flatten)]
         choice: ChoiceArgs,
-        /// The volume: its name, or its key in the Compose file
+        /// The volume: its name, or as in the Compose file, such as ./data
         volume: String,
         /// The file's path in the volume. A repository gives a directory as a tar archive
         path: String,
