@@ -8,7 +8,7 @@ refuses() {
 }
 write() { lockstep exec db sh -c "echo $1 >/data/file"; }
 has() { [ "$(lockstep exec db cat /data/file)" = "$1" ]; }
-has_finding() { { lockstep cluster status --json || true; } | grep -c scheduled-backup-failed; }
+has_findings() { [ "$(lockstep cluster status --json | grep -c scheduled-backup-failed)" = "$1" ]; }
 
 # In the cluster.
 later=$(date -d '12 hours' +%R)
@@ -29,7 +29,7 @@ lockstep exec db touch /tmp/same-boot
 printf 'correct horse\r\n' >password
 RESTIC_PASSWORD_FILE=password lockstep protect db --snapshots-to /srv/share
 refuses 'there is no directory /srv/share' lockstep snapshots take db
-has_finding
+has_findings 1
 
 # SFTP.
 mkdir -p ~/bin ~/.ssh /run/sshd
@@ -41,7 +41,7 @@ echo "localhost $(cat ~/.ssh/id_ed25519.pub)" >~/.ssh/known_hosts
 RESTIC_PASSWORD_FILE=password lockstep update db --snapshots-to sftp:localhost:/srv/nas
 write third
 lockstep snapshots take db
-refuses 0 has_finding
+has_findings 0
 lockstep exec db test -e /tmp/same-boot
 
 # A repository that has vanished is not replaced by an empty one.
@@ -49,13 +49,13 @@ mv /srv/nas /srv/share
 refuses 'has failed on a: restic' lockstep snapshots take db
 [ ! -e /srv/nas ]
 lockstep protect db --unset snapshots
-refuses 0 has_finding
+has_findings 0
 
 write fourth
 export RESTIC_PASSWORD='correct horse'
 refuses 'exists already' lockstep snapshots restore db --repo /srv/share
 lockstep snapshots restore db --repo /srv/share --replace
 has third
-lockstep volume list | grep -c data.old | grep -x 2
+[ "$(lockstep volume list | grep -o 'data\.old[0-9a-f]*' | sort -u | wc -l)" = 2 ]
 lockstep rm --force db
 refuses 'has no schedule' lockstep snapshots take db
