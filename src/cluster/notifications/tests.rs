@@ -115,6 +115,7 @@ fn nothing_that_a_guest_has_written_is_sent() {
         Problem::Advice { advice: end },
         Problem::SnapshotsFail { error: "diverged at entry 7, execution point 1: the log has secret".into() },
         Problem::NotRunning { advice: Some("the replay of its log diverges (/secret)".into()) },
+        Problem::ScheduledBackupFailed { owner: "db".into(), host: "a".into(), error: "cannot read /secret".into() },
         Problem::NearlyFull(Shortage::Memory(memory)),
         Problem::SafeMode { cause: "/secret".into(), remedy: String::new() },
     ];
