@@ -37,7 +37,7 @@ fn ntfy_or_a_program_hears_of_a_crash_but_not_of_its_output() {
     };
 
     let set = format!(r"printf 'https://me:p%%40ss%%2Fword@ntfy.test/secret\r\n' | {NOTIFY} - --interval 1s");
-    computers.refuses("a", &set, "certificate");
+    computers.refuses("a", &set, "a private certificate");
     computers.run("a", "mkdir -p /etc/ssl/certs; cat /root/certificate >>/etc/ssl/certs/ca-certificates.crt");
     computers.refuses("a", &format!("{NOTIFY} https://ntfy.test/secret"), "https://ntfy.test/***: it answers 403");
     assert!(computers.run("a", NOTIFY).contains("are off"));

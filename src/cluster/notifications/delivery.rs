@@ -79,6 +79,9 @@ async fn request(url: &SecretUrl, post: Option<Post>) -> anyhow::Result<()> {
             Ok(answer) if answer.status().is_success() => Ok(()),
             Ok(answer) if answer.status().is_redirection() => bail!("it redirects: name the final URL"),
             Ok(answer) => bail!("it answers {}", answer.status()),
+            Err(ureq::Error::Io(error)) if error.kind() == ErrorKind::InvalidData => {
+                bail!("no TLS: {error} (a private certificate must be among those that the host's system trusts)")
+            }
             Err(ureq::Error::Io(error)) => bail!(error),
             Err(ureq::Error::Timeout(_)) => bail!("no answer within {} s", TIMEOUT.as_secs()),
             Err(ureq::Error::BadUri(_)) => bail!("the URL is invalid"),
