@@ -45,7 +45,7 @@ fn ntfy_or_a_program_hears_of_a_crash_but_not_of_its_output() {
     assert!(computers.run("a", &set).contains("https://ntfy.test/***, in the format ntfy"));
     assert_eq!(message_with("a test from a")["title"], "lockstep: test");
 
-    computers.run("a", "lockstep protect 'db ä' -m 100 --backups 0 service:1");
+    computers.run("a", "lockstep protect 'db ä' -m 300 --backups 0 service:1");
     // The guest may end before the command does.
     let _ = computers.start("a", "lockstep exec 'db ä' -- touch /end").ends();
     message_with("VM db ä: it has crashed on a: the guest ended with code 3. See why: lockstep logs 'db ä'");
@@ -110,7 +110,7 @@ fn news_outlives_its_sender_a_dead_receiver_and_the_majority() {
     // The last host reports by itself, and so does one that boots alone. Neither pings.
     computers.crash(second);
     receiver.item("finding", &format!("{third}: it reaches no majority"));
-    computers.prints(third, "cat /var/lib/lockstep/cluster/notified.json; sync", r#"{"reported""#);
+    computers.prints(third, "cd /var/lib/lockstep/cluster; cat notified.json; sync .", r#"{"reported""#);
     computers.crash(third);
     let pings = receiver.pings();
     computers.run(sender, "true");

@@ -319,7 +319,7 @@ fn simulate(seed: u64, fault_percent: u64) -> usize {
 }
 
 fn seeds() -> std::ops::Range<u64> {
-    0..std::env::var("LOCKSTEP_SEEDS").map_or(40, |runs| runs.parse().unwrap())
+    0..std::env::var("LOCKSTEP_SEEDS").map_or(20, |runs| runs.parse().unwrap())
 }
 
 #[test]

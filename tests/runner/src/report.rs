@@ -125,7 +125,7 @@ fn explain(reason: Reason) -> &'static str {
         Reason::Ignored => "they are campaigns (`scripts/campaign`)",
         Reason::NoKvm => "they need KVM",
         Reason::NoXz => "there is no xz",
-        Reason::NoConda => "there is no micromamba to install MinIO and Docker Compose",
+        Reason::NoConda => "there is no micromamba to install MinIO, ntfy and Docker Compose",
     }
 }
 
