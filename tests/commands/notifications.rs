@@ -52,7 +52,7 @@ fn ntfy_or_a_program_hears_of_a_crash_but_not_of_its_output() {
     let down = message_with("VM db ä: it does not run");
     assert_eq!((&down["priority"], &down["tags"]), (&json!(5), &json!(["rotating_light"])));
     computers.prints("a", "lockstep cluster status", "private");
-    computers.run("a", "! grep -s 'secre[t]' /mnt/a.log /proc/*/cmdline");
+    computers.run("a", "! grep -qs 'secre[t]' /mnt/a.log /proc/*/cmdline");
     assert_eq!(computers.run("a", "stat -c %a /etc/lockstep/notifications.json"), "600\n");
 
     computers.run("a", &format!("{NOTIFY} --off"));
