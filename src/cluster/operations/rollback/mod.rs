@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use chrono::{DateTime, Local};
+use futures_util::future::try_join_all;
 use lockstep_hypervisor::output::print;
 use lockstep_hypervisor::process::signalled;
 use lockstep_store::transfer::{Check, Transfer};
@@ -175,7 +176,7 @@ impl Rollback {
         let own = own.filter(|nodes| nodes.iter().all(|it| catalogue.nodes.contains_key(it) && !silent.contains(it)));
         let nodes = own.unwrap_or_else(|| least_used(catalogue, &silent));
         transfer.write(self.snapshots.read(&self.snapshot, volume).await?, &staged, &nodes, Check::Nothing).await?;
-        wait_for_chain(self.snapshots.known(), &staged).await
+        Ok(())
     }
 
     async fn replace(&mut self, transfer: &Transfer, grace: Option<Duration>) -> anyhow::Result<()> {
@@ -184,12 +185,13 @@ impl Rollback {
         for volume in &self.volumes {
             self.copy(transfer, volume).await.with_context(|| format!("cannot copy the volume `{volume}`"))?;
         }
+        let staged = Vec::from_iter(self.volumes.iter().map(|volume| (staged_name(volume), volume.clone())));
+        try_join_all(staged.iter().map(|(copy, _)| wait_for_chain(self.snapshots.known(), copy))).await?;
         let (owner, sessions) = (&self.snapshot.owner, self.managed.writer.sessions.clone());
         self.managed.renewed().await?;
         let newer = Settings::capture(&sessions, &*self.managed.view()?, owner).await?;
         order::stop(&mut self.managed, &newer, grace).await?;
         let kept = self.snapshots.take_with(owner, Kind::Rollback, &newer, &self.volumes).await;
-        let staged = self.volumes.iter().map(|volume| (staged_name(volume), volume.clone())).collect();
         install(&mut self.managed, owner, &self.settings, staged).await?;
         match kept {
             Ok(kept) => note!("to return to the newer data: {}", owner.rollback_command(Some(&kept.name))),

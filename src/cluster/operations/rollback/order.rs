@@ -25,7 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Whether `vm` waits for the health of `other`, or only for its start. `None`: for neither.
 fn dependency(vm: &SavedVm, other: &SavedVm) -> Option<bool> {
     let all = vm.services().iter().flat_map(|service| service.depends_on.iter().flatten());
-    all.filter(|(name, _)| other.services().iter().any(|it| it.service == **name)).map(|(_, health)| *health).max()
+    let find = |name: &String| other.services().iter().find(|it| it.service == *name);
+    all.filter_map(|(name, awaits_health)| Some(find(name)?.has_health_check && *awaits_health)).max()
 }
 
 /// Groups the VMs so that each comes after its dependencies. Pods may depend on each other, and then come together.
@@ -59,8 +60,10 @@ async fn await_health(managed: &Managed, name: &str) -> anyhow::Result<()> {
     let mut wait = Wait::default();
     wait.set(Some(format!("`{name}` to become healthy")));
     while let Some(runner) = managed.vm(&*managed.view()?, name)?.runner().cloned() {
-        let status = request::status(&runner.control, REPLICA_PATIENCE).await;
-        if status.is_ok_and(|status| status.health != Some(Health::Starting)) {
+        // A guest that still boots has no health yet. Nor has a pod whose checked services are stopped.
+        if let Ok((status, details)) = request::details(&runner.control, REPLICA_PATIENCE).await
+            && status.health.map_or(!details.services.is_empty(), |health| health != Health::Starting)
+        {
             break;
         }
         tokio::select! {
