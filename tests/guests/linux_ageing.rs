@@ -104,3 +104,19 @@ fn thousands_of_files_stay_cached_until_memory_is_short() {
 fn a_deleted_file_is_freed_with_its_last_user() {
     passes(include_str!("programs/ageing/orphans.c"));
 }
+
+#[test]
+fn long_a_stalled_disk_with_a_full_queue_is_neither_an_error_nor_a_deadlock() {
+    let directory = tempfile::tempdir().unwrap();
+    let code = concat!(include_str!("programs/ageing/prelude.h"), include_str!("programs/ageing/full_queue.c"));
+    let image = support::linux::compiled_image(directory.path(), code);
+    let script = r#"PATH=$PATH:/usr/sbin; mkdir data; mkfifo output
+        mke2fs -q -t ext4 disk 3G; mount -o loop,nobarrier disk data
+        { read ready; fsfreeze -f data; trap 'fsfreeze -u data' EXIT; echo; sleep 5; } <output |
+            XDG_DATA_HOME=$PWD/data "$@" -- /program 1<>output"#;
+    let mut run = Command::new("unshare");
+    run.args(["-m", "bash", "-ec", script, "bash", LOCKSTEP, "run", "--memory", "300", "--root", &image]);
+    run.args((0..100).map(|number| format!("--volume=v{number}:/v/{number}:size=16M")));
+    let output = run.current_dir(&directory).output().unwrap();
+    assert!(output.status.success(), "{}: {}", output.status, String::from_utf8_lossy(&output.stderr));
+}
