@@ -33,11 +33,11 @@ static void files(int count) {
     }
 }
 
-// Fills one directory, and empties it while reading it.
+// Fills one directory, and empties it while reading it. With longer names, ext4's index would be full.
 static void names(int count) {
     assert(!mkdir("all", 0700) && !chdir("all"));
     for (int i = 0; i < count; i++) {
-        sprintf(path, "%032d", i);
+        sprintf(path, "%08d", i);
         assert(!mknod(path, S_IFREG | 0600, 0));
     }
     sync();

@@ -52,7 +52,7 @@ impl Guest {
             lockstep("run --memory 272 --ulimit nofile=20000 --net user -p 7000:7000 --pcap pcap".split(' '));
         command.current_dir(&directory);
         if !work.is_empty() {
-            let format = "-t ext4 -b 1024 -I 256 -N 300000 disk 1G".split(' ');
+            let format = "-t ext4 -b 1024 -I 256 -N 300000 disk 2G".split(' ');
             output(Command::new("mke2fs").args(format).current_dir(&directory)).unwrap();
             command.args(["--disk", "disk"]);
         }
