@@ -37,13 +37,15 @@ const FLUSHES_PER_PERIOD: u64 = 32;
 const ARMED_IDLY: usize = 2;
 const ARMED_IN_NEED: usize = 6;
 const ARMED_AFTER_PREEMPTION: usize = 24;
+/// After a period with so many trips, the precaution is enough.
+const AMPLE_TRIPS: usize = 12;
 /// A program needs tripwires if it passes no safepoint of its own for this long, and then for so many periods.
 const QUIET_NS: u64 = 5_000_000;
 const NEED_PERIODS: u64 = 200;
 
 /// A page is *hot* if it has tripped in the period in which it was armed. So many are remembered, for so many periods.
 const MAX_HOT: usize = 128;
-const HOT_PERIODS: u64 = 16;
+const HOT_PERIODS: u64 = 32;
 /// The fewest hot pages for any chain.
 const MIN_HOT: usize = 4;
 /// The lead is one of so many newest hot pages.
@@ -78,11 +80,12 @@ struct Period {
     began_ns: u64,
     /// The pages that were armed, and have not tripped.
     armed: Vec<u64>,
+    trips: usize,
     lead: Option<Hot>,
     leads: usize,
     /// Trips of a lead before which the program has passed safepoints.
     needless_leads: usize,
-    /// The period before had a long chain, which needs no trail.
+    /// A chain has made a third of the trips in the period before, and needs no trail.
     follows_chain: bool,
     trail: Vec<u64>,
     was_preempted: bool,
@@ -100,7 +103,7 @@ pub struct Tripwires {
     trails_until: u64,
     /// A moving average of the time that a flush takes.
     flush_ns: u64,
-    /// The page of the last trip.
+    /// The page of the last trip, for the trail.
     tripped: Option<u64>,
     /// The time of the newest event at the last trip.
     tripped_ns: u64,
@@ -152,10 +155,11 @@ impl Tripwires {
     /// Returns how many pages to arm.
     fn begin_period(&mut self, now_ns: u64) -> usize {
         let (number, was_preempted) = (self.period.number + 1, self.period.was_preempted);
-        let follows_chain = self.period.leads >= CHEAP_LEADS;
+        let Period { trips, leads, .. } = self.period;
+        let follows_chain = leads >= MIN_HOT && 3 * leads >= trips;
         self.period = Period { number, began_ns: now_ns, follows_chain, ..Period::default() };
         self.hot.retain(|hot| number < hot.period + HOT_PERIODS);
-        match (was_preempted && !self.rests(), self.is_needed()) {
+        match (was_preempted && !self.rests(), self.is_needed() && trips < AMPLE_TRIPS) {
             (true, _) => ARMED_AFTER_PREEMPTION,
             (false, true) => ARMED_IN_NEED,
             (false, false) => ARMED_IDLY,
@@ -163,6 +167,7 @@ impl Tripwires {
     }
 
     fn note_trip(&mut self, page: u64, thread: u32, was_quiet: bool, now_ns: u64) {
+        self.period.trips += 1;
         let is_after_event = core::mem::replace(&mut self.tripped_ns, now_ns) != now_ns;
         if !was_quiet {
             self.quiet_since_ns = None;
@@ -183,7 +188,7 @@ impl Tripwires {
 
     /// The page that a trip adds to the trail.
     fn extend_trail(&mut self, tripped: u64, was_quiet: bool) -> Option<u64> {
-        let page = self.tripped.replace(tripped).filter(|&before| was_quiet && before != tripped)?;
+        let page = self.tripped.filter(|&before| was_quiet && before != tripped)?;
         let Period { number, follows_chain, trail, .. } = &mut self.period;
         let has_room = trail.len() < MAX_TRAIL && trail.iter().filter(|&&it| it == page).count() < MAX_TRAIL_REPEATS;
         (*number < self.trails_until && !*follows_chain && has_room).then(|| {
@@ -247,11 +252,14 @@ impl Memory {
         if !self.disarm(page) {
             return false;
         }
+        let was_lead = self.tripwires.period.lead.is_some_and(|lead| lead.page == page);
         self.tripwires.note_trip(page, thread, was_quiet, clock::coarse_ns());
         let armed = self.tripwires.period.armed.len();
         if ENABLED.load(Relaxed) != 0 {
             self.arm_after(page, thread, was_quiet);
         }
+        // A lead has its successor already.
+        self.tripwires.tripped = (!was_lead).then_some(page);
         if self.tripwires.period.armed.len() > armed {
             self.map.flush();
         } else {
