@@ -54,16 +54,20 @@ pub enum Stale {
 impl Stale {
     /// Flushes the TLB if that is necessary. `has_faulted`: the processor has raised a page fault for the page.
     pub fn flush(self, has_faulted: bool) {
-        if self == Stale::Nothing {
-            return;
+        if self != Stale::Nothing {
+            self.flush_in(&super::current().borrow(), has_faulted);
         }
+    }
+
+    /// The same for a caller that has borrowed the current address space.
+    pub(super) fn flush_in(self, memory: &Memory, has_faulted: bool) {
         let least = match (cpu::get().is_hardware(), has_faulted) {
             (true, _) => Stale::Rights,
             (false, false) => Stale::Frame,
             (false, true) => Stale::Neighbours,
         };
         if self >= least {
-            super::current().borrow().map.flush();
+            memory.map.flush();
         } else {
             page_map::flush_real_tlb();
         }

@@ -263,7 +263,7 @@ impl Memory {
         if self.tripwires.period.armed.len() > armed {
             self.map.flush();
         } else {
-            Stale::Rights.flush(true);
+            Stale::Rights.flush_in(self, true);
         }
         true
     }
