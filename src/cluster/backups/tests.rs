@@ -97,7 +97,7 @@ fn every_kind_of_file_and_volume_comes_back() {
         mkdir back; debugfs -R 'rdump / back' files.back; set -a; . ./env; restic restore latest --target plain
         for copy in back plain/lockstep/volumes/files; do diff -r -x fifo -x device -x link -x lost+found data $copy; done
         [ "$(stat -c '%u %a %h' plain/lockstep/volumes/files/long)" = '3000000 4750 2' ]
-        for pack in repository/data/*/*; do printf damage | dd of=$pack bs=1 seek=100000 conv=notrunc; done"#,
+        for pack in repository/data/*/*; do printf damage | dd of=$pack bs=1 seek=20 conv=notrunc; done"#,
     );
     assert!(volumes.iter().any(|(name, volume)| download.volume(name, *volume).is_err()), "damage is noticed");
 }
