@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_image::roots::{RootId, Roots};
@@ -100,6 +100,12 @@ impl Worker {
 
     async fn take(&self, kind: Kind) -> anyhow::Result<Snapshot> {
         let snapshot = self.snapshots.take(&self.row.owner, kind, &self.row.schedule.volumes).await?;
+        let needed = self.snapshots.settings(&snapshot).await?.volumes();
+        // It must not take the place of those that have the volume.
+        if let Some(missing) = needed.iter().find(|name| !snapshot.volumes.contains_key(*name)) {
+            self.snapshots.delete(&snapshot).await.unwrap_or_else(|error| note!("warning: {error:#}"));
+            bail!("the volume `{missing}` of {} does not exist", self.row.owner);
+        }
         snapshot.warning().iter().for_each(|warning| note!("warning: {warning}"));
         Ok(snapshot)
     }
@@ -112,7 +118,7 @@ impl Worker {
         }
         let (Schedule { zone, keep, .. }, mut retention) = (&self.row.schedule, Ok(()));
         for index in zone.expired(keep, &Vec::from_iter(all.iter().map(|it| it.time_ms / 1000))) {
-            retention = retention.and(self.snapshots.delete(&all[index]).await);
+            retention = retention.and(self.snapshots.delete_unless_pinned(&all[index]).await);
         }
         Ok((all.pop().map(|newest| newest.name).unwrap_or_default(), retention))
     }

@@ -16,7 +16,7 @@ const MAX_AGE_MS: u64 = 7 * DAY_MS;
 const MAX_UPDATES: usize = 3;
 
 /// Only its own computer can tell that a process has ended, so a pin also has a time limit.
-fn is_pinned(snapshot: &Snapshot, now_ms: u64) -> bool {
+pub(super) fn is_pinned(snapshot: &Snapshot, now_ms: u64) -> bool {
     let is_copied = (snapshot.kind, snapshot.state) == (Kind::Backup, State::Complete);
     let limit_ms = if is_copied { MAX_AGE_MS } else { DAY_MS };
     snapshot.pin.as_ref().is_some_and(|pin| !pin.process.is_gone() && now_ms.saturating_sub(pin.since_ms) < limit_ms)

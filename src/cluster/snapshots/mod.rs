@@ -33,7 +33,7 @@ use lockstep_store::chain::storage::BLOCK_BYTES;
 use lockstep_store::client::{ChainVolume, refusal};
 use lockstep_store::transfer::Image;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use self::moment::{Moment, Spoiled};
 pub use self::record::{Kind, Owner, SavedVolume, Snapshot};
@@ -45,6 +45,8 @@ use crate::state::reader;
 const BACK_OFF_MS: [u64; 8] = [100, 400, 1000, 2000, 4000, 8000, 8000, 8000];
 /// How long the storage nodes may take to make or to delete the snapshots of the volumes.
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// No attempt is retried after this time: the VMs of a rollback are down meanwhile.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The snapshots of a cluster.
@@ -122,9 +124,10 @@ impl Snapshots {
             tracing::warn!("{error:#}");
         }
         let (volumes, mut pauses) = (&settings.volumes() | more_volumes, BACK_OFF_MS.into_iter());
+        let began = Instant::now();
         loop {
             match (self.attempt(owner, kind, settings, &volumes).await, pauses.next()) {
-                (Err(error), Some(pause_ms)) if error.is::<Spoiled>() => {
+                (Err(error), Some(pause_ms)) if error.is::<Spoiled>() && began.elapsed() < RETRY_TIMEOUT => {
                     tracing::info!("retrying a snapshot of {owner}: {error:#}");
                     sleep(Duration::from_millis(pause_ms)).await;
                 }
@@ -148,7 +151,8 @@ impl Snapshots {
             self.await_catalogue(|it| snapshot.volumes.keys().all(|name| snapshot.find(it, name).is_some())).await
         };
         // After a time-out, requests may still be under way. The record stays, so that expiry deletes what they make.
-        if let Err(error) = timeout(STORAGE_TIMEOUT, save).await.ok().context("the storage nodes do not answer")? {
+        let saved = timeout(STORAGE_TIMEOUT, save).await;
+        if let Err(error) = saved.map_err(|_| Spoiled("the storage nodes do not answer".into()))? {
             self.delete(&snapshot).await.unwrap_or_else(|left| tracing::warn!("{left:#}"));
             return Err(error);
         }
@@ -227,6 +231,19 @@ impl Snapshots {
         };
         let deleted = timeout(STORAGE_TIMEOUT, delete).await.ok().context("the storage nodes do not answer").flatten();
         deleted.with_context(|| format!("the snapshot `{name}` is not deleted yet"))
+    }
+
+    /// The same, but one that a rollback reads stays.
+    pub(crate) async fn delete_unless_pinned(&self, snapshot: &Snapshot) -> anyhow::Result<()> {
+        let (table, now_ms) = (table(&self.sessions), record::now_ms());
+        let mark = |all: &mut record::Rows| {
+            if let Some(row) = all.get_mut(&snapshot.name).filter(|it| !expiry::is_pinned(it, now_ms)) {
+                row.state = State::Deleting;
+            }
+        };
+        table.change(mark).await?;
+        let is_marked = table.read().await?.get(&snapshot.name).is_some_and(|it| it.state == State::Deleting);
+        if is_marked { self.delete(snapshot).await } else { Ok(()) }
     }
 
     async fn delete_on(&self, volume: &SavedVolume, name: &str) -> io::Result<()> {

@@ -25,7 +25,7 @@ use crate::state::reader;
 /// The error of an attempt that is worth a retry.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct Spoiled(String);
+pub(super) struct Spoiled(pub String);
 
 /// Volumes, and who writes to them.
 pub(super) struct Moment {
@@ -79,7 +79,8 @@ impl Moment {
     /// Makes the volumes' parts of a snapshot, and sets its time.
     pub async fn save(&self, known: &Known, snapshot: &mut Snapshot) -> anyhow::Result<()> {
         let opened = Vec::from_iter(self.volumes.values().map(|it| ChainVolume::open(known.clone(), it.number, None)));
-        let clients: Vec<ChainVolume> = join_all(opened).await.into_iter().collect::<io::Result<_>>()?;
+        let clients: io::Result<Vec<ChainVolume>> = join_all(opened).await.into_iter().collect();
+        let clients = clients.map_err(|error| Spoiled(format!("cannot open a volume: {error}")))?;
         snapshot.unheld.clone_from(&self.unreachable);
         let begun = Vec::from_iter(self.writers.values().map(|address| Hold::begin(address)));
         let (begun, mut holds) = (join_all(begun).await, Vec::new());
