@@ -154,12 +154,21 @@ impl fmt::Display for Keep {
     }
 }
 
+/// Whether an address has `USER:PASSWORD@`. People do not escape a `/` in the password.
+fn has_password(location: &str) -> bool {
+    let url = location.split_once("://").map(|(_, rest)| rest);
+    let address = url.or_else(|| ["sftp:", "s3:", "rest:"].into_iter().find_map(|kind| location.strip_prefix(kind)));
+    let parts = address.and_then(|address| address.split_once(':')?.1.rsplit_once('@'));
+    // `sftp:nas:/pool/@backups` has only a path.
+    let has_path = url.is_none() && location.starts_with("sftp:");
+    parts.is_some_and(|(before, after)| !has_path || !before.starts_with('/') || after.contains(':'))
+}
+
 /// Refuses a repository that hosts would not find, or that has a password. The error does not quote it.
 pub fn check_repository(location: &str) -> Result<(), &'static str> {
     const KINDS: [&str; 8] = ["sftp", "s3", "rest", "b2", "azure", "gs", "swift", "rclone"];
     let is_remote = location.split_once(':').is_some_and(|(kind, rest)| KINDS.contains(&kind) && !rest.is_empty());
-    let login = location.split_once("://").and_then(|(_, rest)| rest.split('/').next()?.rsplit_once('@'));
-    if login.is_some_and(|(login, _)| login.contains(':')) {
+    if has_password(location) {
         Err("listings would show a password in the repository's address: put it into restic's variables")
     } else if (is_remote || location.starts_with('/')) && !location.contains(char::is_control) {
         Ok(())

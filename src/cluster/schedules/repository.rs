@@ -67,6 +67,16 @@ fn parse(text: &str) -> anyhow::Result<Variables> {
     Ok(variables)
 }
 
+/// A shell that has only the password must not drop the stored keys.
+fn updated(mut stored: Variables, exported: Variables) -> Variables {
+    if exported.contains_key("AWS_ACCESS_KEY_ID") {
+        // It belongs to the former key.
+        stored.remove("AWS_SESSION_TOKEN");
+    }
+    stored.extend(exported);
+    stored
+}
+
 impl Repository {
     /// The one at `location`, or else the one that the file names. Its credentials are in the file, or else in this
     /// process's environment, or else those of `known`.
@@ -93,12 +103,16 @@ impl Repository {
             ensure!(!password.is_empty(), "{path} is empty ({PASSWORD_FILE})");
             variables.insert(PASSWORD.into(), password);
         }
+        let known = known.filter(|known| known.location == location && env_file.is_none());
         if variables.contains_key(PASSWORD) {
+            if let Some(known) = known {
+                variables = updated(known.variables.clone(), variables);
+            }
             return Ok(Repository { location, variables });
         }
         match env_file {
             Some(file) => bail!("{} sets neither {PASSWORD} nor {PASSWORD_FILE}", file.display()),
-            None => known.filter(|known| known.location == location).cloned().with_context(|| {
+            None => known.cloned().with_context(|| {
                 format!("{location} needs a password: export {PASSWORD}, or name an env file with restic's variables")
             }),
         }
@@ -122,6 +136,15 @@ impl Repository {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn stored_variables_stay_unless_they_are_exported() {
+        let of = |words: &str| parse(&words.replace(' ', "\n")).unwrap();
+        let stored = |password: &str| of(&format!("{PASSWORD}={password} AWS_ACCESS_KEY_ID=k AWS_SESSION_TOKEN=t"));
+        assert_eq!(updated(stored("a"), of("RESTIC_PASSWORD=b")), stored("b"));
+        let new = of("RESTIC_PASSWORD=a AWS_ACCESS_KEY_ID=new");
+        assert_eq!(updated(stored("a"), new.clone()), new);
+    }
 
     #[test]
     fn a_password_is_read_as_a_shell_does_or_refused_without_being_shown() {

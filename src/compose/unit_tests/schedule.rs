@@ -28,10 +28,13 @@ fn a_schedule_that_would_lose_backups_or_show_a_password_is_refused() {
         ("every: 1h, to: ''", "expected a restic repository"),
         ("every: 1h, to: ./backups", "an absolute path"),
         ("every: 1h, to: 'rest:https://me:hush@nas/'", "would show a password"),
+        ("every: 1h, to: 'rest:https://me:hush/x@nas/'", "would show a password"),
+        ("every: 1h, to: 'sftp:me:hush@nas:/b'", "would show a password"),
         ("every: 1h, password: hush", "`env_file`"),
         ("every: 1h, env_file: e", "it needs `to`"),
     ] {
         assert_refused(with(keys), reason);
         assert!(!with(keys).unwrap_err().contains("hush"));
     }
+    assert!(with("every: 1h, to: 'sftp:me@nas:/pool/@backups'").is_ok());
 }
