@@ -140,6 +140,7 @@ services: {{db: {{<<: *small, volumes: ['./db:/data']}}, app: {{<<: *small, {app
     version(2, &format!("job: {{<<: *small, command: 'false'}}, {extra}"));
     user.is_refused("compose up -d", "took the snapshot");
     mark("new");
+    user.gets("compose up -d db");
     version(2, "extra: {<<: *small, image: 'app:2', command: sleep 999}");
     assert!(user.gets("compose up -d --remove-orphans").1.contains("`lockstep compose rollback` still goes back to"));
     user.gets("compose up -d");
@@ -158,6 +159,10 @@ services: {{db: {{<<: *small, volumes: ['./db:/data']}}, app: {{<<: *small, {app
     assert_eq!((state().as_str(), services(user).len()), ("2 v2 new new new", 3));
     user.gets("compose down --volumes --remove-orphans");
     user.is_refused("compose rollback", "no snapshot from before its last update");
+    // The directory and the external volume have stayed.
+    assert!(user.gets("compose up --no-start").1.contains("took the snapshot"));
+    version(2, "");
+    assert!(user.gets("compose up -d").1.contains("To go back to it"));
 }
 
 /// Removes a VM outside of the project, also if the test fails.

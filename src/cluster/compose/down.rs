@@ -190,7 +190,7 @@ impl Stack<'_> {
         let safeguard = Safeguard::begin(&self.managed, self.owner(), true).await;
         let kept = self.remove_all(&rounds, options.grace, named.is_empty()).await?;
         if let Some(safeguard) = safeguard {
-            safeguard.after_removal(!(named.is_empty() && options.deletes_volumes)).await;
+            safeguard.after_removal((named.is_empty() && options.deletes_volumes).then_some(&volumes)).await;
         }
         for network in own {
             match network.members.iter().find(|member| !is_removed(&member.vm) || kept.contains(&member.vm)) {

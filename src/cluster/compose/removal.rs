@@ -50,7 +50,7 @@ impl Stack<'_> {
         let safeguard = Safeguard::begin(&self.managed, self.owner(), true).await;
         self.remove_all(&rounds, None, false).await?;
         if let Some(safeguard) = safeguard {
-            safeguard.after_removal(true).await;
+            safeguard.after_removal(None).await;
         }
         // The files may have given an anonymous volume's name to another.
         volumes.retain(|name| !self.project.volumes.values().any(|it| !it.is_anonymous && it.name == *name));

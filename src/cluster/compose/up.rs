@@ -223,7 +223,7 @@ impl<'a> Plan<'a> {
         let mut safeguard = Safeguard::begin(&stack.managed, stack.owner(), !self.options.skips_snapshot).await?;
         safeguard.more_volumes = self.project.volumes.values().map(|volume| volume.name.clone()).collect();
         safeguard.changes_several = self.vms().count() > 1 && !self.options.skips_start;
-        Some(safeguard)
+        Some(if self.options.skips_start { safeguard } else { safeguard.starting(self.services()) })
     }
 
     async fn prepare_schedule(&self, stack: &Stack<'_>) -> anyhow::Result<Option<schedules::Change>> {

@@ -43,6 +43,8 @@ pub struct Safeguard {
     pub(crate) more_volumes: BTreeSet<String>,
     /// Whether the command may boot other VMs before it comes to one with a new image.
     pub(crate) changes_several: bool,
+    /// The services or the VM that the command starts.
+    starts: BTreeSet<String>,
     taken: OnceCell<Option<Snapshot>>,
     /// Set when the first new image is about to boot.
     updates: OnceCell<()>,
@@ -60,7 +62,7 @@ impl Safeguard {
                 before.vms = Settings::read(&sessions, &kept.name).await?.vms.into_iter().chain(before.vms).collect();
             }
             let is_enabled = is_enabled && !is_turned_off();
-            let (more_volumes, changes_several, taken, updates) = Default::default();
+            let (more_volumes, changes_several, starts, taken, updates) = Default::default();
             anyhow::Ok(Self {
                 sessions,
                 owner,
@@ -69,11 +71,17 @@ impl Safeguard {
                 earlier,
                 more_volumes,
                 changes_several,
+                starts,
                 taken,
                 updates,
             })
         };
         begin.await.inspect_err(|error| note!("warning: no snapshot can be taken for a rollback: {error:#}")).ok()
+    }
+
+    /// Names the services or the VM that the command starts. Its update is pending until they have all started.
+    pub fn starting(self, names: impl IntoIterator<Item = String>) -> Self {
+        Self { starts: names.into_iter().collect(), ..self }
     }
 
     /// The record of `vm` is about to get the `wanted` settings. `boots`: it exists, and they take a boot.
@@ -114,7 +122,13 @@ impl Safeguard {
         let default = first.or(snapshot).map(|it| &it.name);
         let choose = |it: &mut Snapshot| {
             it.is_default = Some(&it.name) == default;
-            it.is_pending = it.is_default;
+            if !(it.is_default && it.is_pending) {
+                it.unfinished.clear();
+            }
+            if it.is_default {
+                it.unfinished.extend(self.starts.iter().cloned());
+            }
+            it.is_pending = !it.unfinished.is_empty();
         };
         self.change_all(choose).await;
         let Some(snapshot) = snapshot else { return };
@@ -143,23 +157,29 @@ impl Safeguard {
     /// The command has succeeded. `is_whole`: it was for all services, so what `compose down` has kept is outdated.
     pub async fn succeed(&self, is_whole: bool) {
         if self.updates.initialized() || self.earlier.iter().any(|it| it.is_pending) {
-            self.change_all(|it| it.is_pending = false).await;
+            let finish = |it: &mut Snapshot| {
+                it.unfinished.retain(|name| !is_whole && !self.starts.contains(name));
+                it.is_pending &= !it.unfinished.is_empty();
+            };
+            self.change_all(finish).await;
         }
         let unused = self.taken.get().and_then(Option::as_ref).filter(|_| !self.updates.initialized());
         let outdated = self.earlier.iter().filter(|it| is_whole && it.state == State::SettingsOnly);
         self.delete(outdated.chain(unused).collect()).await;
     }
 
-    /// The command has removed VMs. If it `keeps_data`, the next one may boot new images on those.
+    /// The command has removed VMs. The next one may boot new images on the volumes that stay. `deleted`: those that
+    /// `down --volumes` of the whole project deletes.
     #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
-    pub(crate) async fn after_removal(&self, keeps_data: bool) {
-        if self.is_enabled && keeps_data && !self.before.volumes().is_empty() {
+    pub(crate) async fn after_removal(&self, deleted: Option<&BTreeSet<String>>) {
+        let keeps_data = self.before.volumes().iter().any(|name| deleted.is_none_or(|all| !all.contains(name)));
+        if self.is_enabled && keeps_data {
             let keep = async { Snapshots::open(&self.sessions).await?.keep_settings(&self.owner, &self.before).await };
             if let Err(error) = keep.await {
                 note!("warning: the next `up` takes no snapshot: {error:#}");
             }
         }
-        let is_useless = |it: &&Snapshot| !keeps_data || it.volumes.is_empty() || it.state == State::SettingsOnly;
+        let is_useless = |it: &&Snapshot| deleted.is_some() || it.volumes.is_empty() || it.state == State::SettingsOnly;
         self.delete(self.earlier.iter().filter(is_useless).collect()).await;
     }
 }

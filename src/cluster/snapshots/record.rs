@@ -172,8 +172,12 @@ pub struct Snapshot {
     pub(crate) pin: Option<Pin>,
     /// Whether it precedes its owner's last update, so that a rollback goes there by default.
     pub(crate) is_default: bool,
-    /// Whether that update has neither succeeded nor been rolled back.
+    /// Whether that update has neither succeeded nor been rolled back. With [`Kind::Rollback`]: whether the rollback is
+    /// incomplete.
     pub(crate) is_pending: bool,
+    /// The services or the VM that a pending update has yet to start.
+    #[serde(default)]
+    pub(crate) unfinished: BTreeSet<String>,
 }
 
 impl Snapshot {
@@ -197,6 +201,7 @@ impl Snapshot {
             pin: Some(Pin::of_this_process()),
             is_default: false,
             is_pending: false,
+            unfinished: BTreeSet::new(),
         })
     }
 

@@ -79,7 +79,7 @@ pub fn run(args: UpdateArgs) -> anyhow::Result<ExitCode> {
             mention_data(&managed, vm).map(|()| None)?
         } else {
             let owner = Owner::of(vm, managed.vm(&*managed.view()?, vm)?);
-            Safeguard::begin(&managed, owner, !no_snapshot).await
+            Safeguard::begin(&managed, owner, !no_snapshot).await.map(|it| it.starting([String::from(vm)]))
         };
         let status = update(managed, &request.guarded_by(safeguard.as_ref()), grace, !change.no_wait).await?;
         if let Some(safeguard) = safeguard.as_ref().filter(|_| status == ExitCode::SUCCESS) {
