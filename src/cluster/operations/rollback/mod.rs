@@ -57,6 +57,22 @@ fn describe(snapshot: &Snapshot) -> String {
     format!("{} of {time} ({} ago)", snapshot.name, humantime::format_duration(age))
 }
 
+/// Says which snapshot has the data that a rollback to `target` replaces: the one just `kept`, unless an incomplete
+/// attempt has replaced them already.
+async fn name_newer_data(snapshots: &Snapshots, target: &Snapshot, kept: Option<Snapshot>) -> anyhow::Result<()> {
+    let (owner, mut attempts) = (&target.owner, snapshots.list().await?);
+    let newest = snapshots.known().newest();
+    let number = |name: &String| newest.catalogue.volumes.get(name).map(|volume| volume.number);
+    attempts.retain(|it| it.owner == *owner && it.kind == Kind::Rollback && it.is_pending && it.name != target.name);
+    attempts.retain(|it| it.volumes.iter().any(|(name, saved)| number(name) != Some(saved.number)));
+    let Some(newer) = attempts.last().or(kept.as_ref()) else { return Ok(()) };
+    note!("to return to the newer data: {}", owner.rollback_command(Some(&newer.name)));
+    if let Some(kept) = kept.as_ref().filter(|it| it.name != newer.name) {
+        note!("what was written since the incomplete rollback is in the snapshot {}", kept.name);
+    }
+    snapshots.change(&newer.name, |it| it.is_pending = true).await
+}
+
 impl Rollback {
     /// One to the owner's snapshot of this `name`, or else to that before its last update.
     pub(crate) async fn to(managed: Managed, owner: &Owner, name: Option<&str>) -> anyhow::Result<Self> {
@@ -192,11 +208,10 @@ impl Rollback {
         let newer = Settings::capture(&sessions, &*self.managed.view()?, owner).await?;
         order::stop(&mut self.managed, &newer, grace).await?;
         let kept = self.snapshots.take_with(owner, Kind::Rollback, &newer, &self.volumes).await;
+        let kept =
+            kept.inspect_err(|error| note!("warning: the newer data are kept, but not their settings: {error:#}"));
+        name_newer_data(&self.snapshots, &self.snapshot, kept.ok()).await?;
         install(&mut self.managed, owner, &self.settings, staged).await?;
-        match kept {
-            Ok(kept) => note!("to return to the newer data: {}", owner.rollback_command(Some(&kept.name))),
-            Err(error) => note!("warning: the newer data are kept, but not their settings: {error:#}"),
-        }
         for (vm, then) in &mut self.settings.vms {
             // It may have been stopped only for the update.
             then.is_stopped &= newer.vms.get(vm).is_none_or(|now| now.is_stopped);
