@@ -104,11 +104,13 @@ impl Area {
 
     /// How the page at `address` is mapped after the area, which begins at `start`, has got another protection. JIT
     /// compilers make a whole buffer writable to add one function. So checked code stays write-protected, and needs no
-    /// new check unless it is written. A file's pages can change without a fault.
+    /// new check unless it is written. A file's pages can change without a fault, and so can those that another
+    /// mapping has had.
     pub(super) fn reprotected(&self, start: u64, address: u64, old: Mapping) -> Mapping {
         let new = self.mapping(address - start, old.frame);
         let is_written_soon = self.protection.write && self.end - start <= SMALL_CODE * PAGE;
-        match old.is_checked && self.file.is_none() && !is_written_soon {
+        let was_aliased = matches!(&self.backing, Backing::Pages(pages, _) if pages.was_aliased());
+        match old.is_checked && self.file.is_none() && !was_aliased && !is_written_soon {
             true => Mapping { access: new.access.min(Access::Read), execute: self.protection.execute, ..old },
             false => new,
         }
@@ -266,7 +268,17 @@ impl Memory {
         Ok(stale)
     }
 
+    /// The area that begins at `start` is about to get pages.
+    pub(super) fn note_mapping(&self, start: u64, area: &Area) {
+        if area.shared
+            && let Backing::Pages(pages, first) = &area.backing
+        {
+            pages.note_mapping(self.map.root(), start.wrapping_sub(first.wrapping_mul(PAGE)));
+        }
+    }
+
     fn fault_in_file(&self, start: u64, area: &Area, page: u64, file: (&Pages, u64), write: bool) -> Answer<Stale> {
+        self.note_mapping(start, area);
         let stale = self.map_from_file(start, area, page, file, write)?;
         if area.is_data() && file.0.has_derived() && area.end - start <= SMALL_DATA * PAGE && !frames::is_short() {
             for at in (start..area.end).step_by(PAGE as usize).filter(|&at| self.map.get(at).is_none()) {

@@ -551,6 +551,7 @@ impl Memory {
             self.insert(new, Area { end: new + length, ..area });
             return self.unmap(new, length).and(Err(error));
         }
+        self.note_mapping(new, &area);
         let place = |at: u64, mapping| self.map.set(at - old.start + new, mapping).expect("its tables exist");
         if self.map.change(moved, |at, mapping| (place(at, mapping), None).1) {
             self.map.flush();

@@ -138,6 +138,9 @@ pub struct Pages {
     changes: Cell<u64>,
     /// Whether the next change must be noticed. Then no shared mapping has a writable page.
     is_write_protected: Cell<bool>,
+    /// The page map that has last mapped a page as shared, and the address of page 0 in it.
+    last_mapping: Cell<Option<(u64, u64)>>,
+    was_aliased: Cell<bool>,
     quota: Option<Rc<Quota>>,
 }
 
@@ -168,6 +171,8 @@ impl Pages {
             cached: RefCell::new(BTreeMap::new()),
             derived: RefCell::new(None),
             changes: Cell::new(0),
+            last_mapping: Cell::new(None),
+            was_aliased: Cell::new(false),
             quota: None,
         }
     }
@@ -209,6 +214,18 @@ impl Pages {
     /// Whether a value is [derived](Self::derived) from it, so that it is a program or a library.
     pub fn has_derived(&self) -> bool {
         self.derived.borrow().is_some()
+    }
+
+    /// A shared mapping gets pages. In this page map, it would have page 0 at the address `base`.
+    pub(super) fn note_mapping(&self, page_map: u64, base: u64) {
+        if self.last_mapping.replace(Some((page_map, base))).is_some_and(|last| last != (page_map, base)) {
+            self.was_aliased.set(true);
+        }
+    }
+
+    /// Whether more than one shared mapping has ever had pages.
+    pub(super) fn was_aliased(&self) -> bool {
+        self.was_aliased.get()
     }
 
     /// Makes the next write through a shared mapping fault.
