@@ -115,6 +115,13 @@ pub fn reaches_cpuid(code: &[u8], entry: usize) -> bool {
     may_have_cpuid(code) && reached(code, entry, Calls::Return).any(|one| one.code() == Code::Cpuid)
 }
 
+/// Whether it reaches a `cpuid` only after a call. That may be data, so it gets no patch.
+#[doc(hidden)]
+pub fn has_cpuid_after_call(code: &[u8], entry: usize) -> bool {
+    let count = |calls| reached(code, entry, calls).filter(|one| one.code() == Code::Cpuid).count();
+    count(Calls::Return) > count(Calls::MayNotReturn)
+}
+
 /// The bytes, with their offsets, that make `cpuid` and `xgetbv` trap in such code.
 #[doc(hidden)]
 pub fn cpuid_patches(code: &[u8], entry: usize) -> Vec<(usize, u8)> {

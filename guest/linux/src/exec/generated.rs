@@ -194,9 +194,14 @@ fn patch(rip: u64, Range { start, end }: Range<u64>) {
     let is_one_area = memory.borrow().area_at(start).is_some_and(|(_, area)| end <= area.end);
     let Some(code) = user::input(start, (end - start) as usize).ok().filter(|_| is_one_area) else { return };
     let mut patches = Vec::new();
-    // Half a patch would be worse than none.
-    if unrewritten::reaches_cpuid(code, entry) && frames::has_room(16 * PAGE) {
-        patches = unrewritten::cpuid_patches(code, entry);
+    if unrewritten::reaches_cpuid(code, entry) {
+        // Half a patch would be worse than none.
+        if frames::has_room(16 * PAGE) {
+            patches = unrewritten::cpuid_patches(code, entry);
+        }
+        if patches.is_empty() || unrewritten::has_cpuid_after_call(code, entry) {
+            announce();
+        }
     }
     if may_have_fxsave(code) {
         let is_jvm = |(_, area): (u64, &Area)| area.protection.execute && area.name.ends_with(b"/libjvm.so");
