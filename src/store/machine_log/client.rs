@@ -4,7 +4,7 @@
 //! appends to it, and learns up to which entry everything is durable.
 
 use super::configuration::{Configuration, Replicas};
-use super::message::{Extent, Reply, ReplyBody, Request};
+use super::message::{Extent, Reply, ReplyBody, Request, RequestBody};
 use super::reader::{self, Reader};
 use super::recovery::{self, Recovery};
 use super::relay::{Orders, Router};
@@ -348,6 +348,7 @@ async fn write(
             && reply.token == token
         {
             router.on_stored(now, *from, end);
+            router.take_released().into_iter().for_each(|held| connections.send(*from, held));
         }
         writer.on(now, input, &mut actions);
         if writer.token() != token {
@@ -356,9 +357,12 @@ async fn write(
         for action in actions {
             match action {
                 writer::Action::Send { to, request } if connections.may_relay_to(to, writer.configuration()) => {
-                    if let Some(request) = router.route(now, to, request) {
-                        connections.send(to, request);
+                    let is_question = matches!(request.body, RequestBody::Begin { .. });
+                    let direct = router.route(now, to, request);
+                    if is_question && direct.is_none() {
+                        writer.on_question_withheld(to);
                     }
+                    router.take_released().into_iter().chain(direct).for_each(|request| connections.send(to, request));
                 }
                 writer::Action::Send { to, request } => connections.send(to, request),
                 writer::Action::Durable { entries } => reached.durable = Some(entries),

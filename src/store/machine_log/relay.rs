@@ -102,6 +102,7 @@ pub(super) struct Router {
     /// The first entry that the backup has, and the way to it.
     backup: Option<(u64, mpsc::UnboundedSender<Vec<u8>>)>,
     routes: BTreeMap<NodeId, Route>,
+    released: Vec<Request>,
 }
 
 /// The way to one node. A node drops entries that overtake others, so only one path is in use at a time.
@@ -121,7 +122,7 @@ struct Route {
 
 impl Router {
     pub fn new(log: u64) -> Self {
-        Router { log, backup: None, routes: BTreeMap::new() }
+        Router { log, backup: None, routes: BTreeMap::new(), released: Vec::new() }
     }
 
     /// There is a backup that gets the entries from `first` on.
@@ -149,7 +150,12 @@ impl Router {
         if entries.is_empty() {
             // The question would overtake the relayed entries, and its answer would make them seem lost.
             let is_early = is_relaying && backup_from.is_some() && now < route.progress_at + TIMEOUT_NS;
-            return (!(is_early && matches!(request.body, RequestBody::Begin { .. }))).then_some(request);
+            let is_question = matches!(request.body, RequestBody::Begin { .. });
+            if is_question && !is_early && !route.held.is_empty() {
+                route.is_relayed = false;
+                self.released.append(&mut route.held);
+            }
+            return (!(is_early && is_question)).then_some(request);
         }
         let is_repeated = entries.start < route.sent;
         if is_repeated && is_relaying {
@@ -160,7 +166,11 @@ impl Router {
         let may_relay = !is_repeated && now >= route.direct_until && backup_from.is_some_and(|it| it <= entries.start);
         (route.sent, route.is_relayed) = (entries.end, may_relay && (is_relaying || is_bulk));
         if !route.is_relayed {
-            route.held.clear();
+            if is_repeated {
+                // The writer repeats those too.
+                route.held.clear();
+            }
+            self.released.append(&mut route.held);
             return Some(request);
         }
         if !is_relaying {
@@ -179,12 +189,21 @@ impl Router {
         let Some(route) = self.routes.get_mut(&node).filter(|route| route.stored < end) else { return };
         (route.stored, route.progress_at) = (end, now);
         match route.held.first() {
+            Some(_) if self.backup.as_ref().is_none_or(|(_, orders)| orders.is_closed()) => {
+                route.is_relayed = false;
+                self.released.append(&mut route.held);
+            }
             Some(next) if entries(next).start <= end => {
                 std::mem::take(&mut route.held).into_iter().for_each(|request| self.order(node, request));
             }
             None if route.is_relayed => route.failures = 0,
             Some(_) | None => {}
         }
+    }
+
+    /// The held Appends whose relaying the last call has ended. They go directly to its node, before any other request.
+    pub fn take_released(&mut self) -> Vec<Request> {
+        std::mem::take(&mut self.released)
     }
 
     fn order(&self, to: NodeId, request: Request) {
@@ -233,6 +252,21 @@ mod tests {
         assert_eq!((router.route(0, NODE, append(3, 1)), orders.len()), (None, 3));
         router.on_stored(0, NODE, 4);
         assert!(router.route(0, NODE, append(4, 1)).is_some());
+    }
+
+    #[test]
+    fn held_appends_go_directly_when_the_backup_is_gone() {
+        for is_acknowledged in [false, true] {
+            let (mut router, orders) = router();
+            assert!(router.route(0, NODE, append(0, 1)).is_some());
+            assert!(router.route(0, NODE, append(1, BULK_BYTES)).is_none());
+            drop(orders);
+            match is_acknowledged {
+                true => router.on_stored(0, NODE, 1),
+                false => assert!(router.route(0, NODE, append(2, 1)).is_some()),
+            }
+            assert_eq!(router.take_released(), [append(1, BULK_BYTES)]);
+        }
     }
 
     #[test]

@@ -251,6 +251,13 @@ impl Writer {
         self.stall_or_resume(out);
     }
 
+    /// The driver has not sent the last Begin for this node, which therefore owes no answer to it.
+    pub(super) fn on_question_withheld(&mut self, node: NodeId) {
+        if let Some(which) = self.position(node) {
+            self.followers[which].on_question_withheld();
+        }
+    }
+
     fn on_tick(&mut self, now: u64, out: &mut Vec<Action>) {
         let mut has_failed = false;
         let is_late = self.late_at.take_if(|late_at| *late_at <= now).is_some();

@@ -198,6 +198,11 @@ impl Follower {
         }
     }
 
+    /// The last question was not sent after all.
+    pub fn on_question_withheld(&mut self) {
+        self.unanswered = self.unanswered.saturating_sub(1);
+    }
+
     /// It has the entries below `end`, stable.
     pub fn on_stored(&mut self, now: u64, end: u64, is_full: bool, retry_ns: u64) {
         let is_progress = self.stored.is_none_or(|stored| stored < end);
