@@ -234,6 +234,7 @@ impl Snapshots {
     }
 
     /// The same, but one that a rollback reads stays.
+    #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
     pub(crate) async fn delete_unless_pinned(&self, snapshot: &Snapshot) -> anyhow::Result<()> {
         let (table, now_ms) = (table(&self.sessions), record::now_ms());
         let mark = |all: &mut record::Rows| {
