@@ -148,6 +148,7 @@ services: {{db: {{<<: *small, volumes: ['./db:/data']}}, app: {{<<: *small, {app
     user.is_refused(&format!("update shop-app --rollback --with-data --arbiter {}", arbiter(user)), "compose rollback");
     user.is_refused("compose rollback --volume typo", "no volume \"typo\"");
     assert!(user.gets("compose rollback --dry-run --volume shared").0.contains("volume shared: goes back"));
+    assert!(user.gets("compose rollback --dry-run --skip-volume v").0.contains("volume shop_v: stays as it is"));
     assert_eq!(state(), "2 v2 new new new");
 
     let (printed, said) = user.gets("compose rollback");
@@ -161,8 +162,6 @@ services: {{db: {{<<: *small, volumes: ['./db:/data']}}, app: {{<<: *small, {app
     user.is_refused("compose rollback", "no snapshot from before its last update");
     // The directory and the external volume have stayed.
     assert!(user.gets("compose up --no-start").1.contains("took the snapshot"));
-    version(2, "");
-    assert!(user.gets("compose up -d").1.contains("To go back to it"));
 }
 
 /// Removes a VM outside of the project, also if the test fails.

@@ -17,12 +17,13 @@ impl Stack<'_> {
     }
 
     /// Goes back to this `snapshot`, or else to that before the last update. Of the external volumes, only the `named`
-    /// ones do.
+    /// ones do. The `skipped` volumes do not.
     #[doc(hidden)]
     pub async fn rollback(
         &self,
         snapshot: Option<&str>,
         named: &[String],
+        skipped: &[String],
         grace: Option<Duration>,
         is_dry_run: bool,
     ) -> anyhow::Result<()> {
@@ -30,6 +31,9 @@ impl Stack<'_> {
         let named = Vec::from_iter(named.iter().map(|key| self.project.volumes.get(key).map_or(key, |it| &it.name)));
         for name in &named {
             ensure!(rollback.volumes.contains(*name), "--volume: the snapshot has no volume {name:?}");
+        }
+        for key in skipped {
+            rollback.skip(self.project.volumes.get(key).map_or(key, |it| &it.name).as_str())?;
         }
         let left = Vec::from_iter(rollback.volumes.extract_if(.., |it| self.is_external(it) && !named.contains(&it)));
         let listings =

@@ -47,8 +47,11 @@ pub struct UpdateArgs {
     /// With --with-data: go to this snapshot instead
     #[arg(long, value_name = "NAME", requires = "with_data", conflicts_with_all = settings())]
     snapshot: Option<String>,
+    /// With --with-data: leave this volume as it is; may be given several times
+    #[arg(long, value_name = "NAME", requires = "with_data", conflicts_with_all = settings())]
+    skip_volume: Vec<String>,
     /// Take no snapshot before a new image boots. LOCKSTEP_NO_SNAPSHOT=1 does the same
-    #[arg(long, conflicts_with_all = ["rollback", "with_data", "snapshot"])]
+    #[arg(long, conflicts_with_all = ["rollback", "with_data", "snapshot", "skip_volume"])]
     no_snapshot: bool,
 }
 
@@ -64,14 +67,15 @@ fn settings() -> Vec<clap::Id> {
 
 /// Runs `lockstep update`.
 pub fn run(args: UpdateArgs) -> anyhow::Result<ExitCode> {
-    let UpdateArgs { change, grace, rollback, with_data, snapshot, no_snapshot } = args;
+    let UpdateArgs { change, grace, rollback, with_data, snapshot, skip_volume, no_snapshot } = args;
     ensure!(!change.boot_anew, "--boot-anew is an option of `lockstep protect`");
     let amending = change.amending()?;
     let request = amending.request(if rollback { Mode::Rollback } else { Mode::Update })?;
     let updated = async {
         let (managed, vm) = (Managed::open(&change.cluster.arbiter).await?, &change.vm);
         if with_data {
-            let rollback = Rollback::of_vm(managed, vm, snapshot.as_deref()).await?;
+            let mut rollback = Rollback::of_vm(managed, vm, snapshot.as_deref()).await?;
+            skip_volume.iter().try_for_each(|volume| rollback.skip(volume))?;
             rollback.announce().await?;
             return rollback.run(Some(grace), !change.no_wait).await.map(|()| ExitCode::SUCCESS);
         }

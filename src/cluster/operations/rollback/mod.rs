@@ -108,6 +108,13 @@ impl Rollback {
         Ok(rollback)
     }
 
+    /// Leaves a volume as it is.
+    pub fn skip(&mut self, volume: &str) -> anyhow::Result<()> {
+        ensure!(self.snapshot.volumes.contains_key(volume), "--skip-volume: the snapshot has no volume {volume:?}");
+        self.volumes.remove(volume);
+        Ok(())
+    }
+
     /// Says which moment it returns to and what changes. Fails if that cannot be done.
     pub async fn announce(&self) -> anyhow::Result<()> {
         let (view, Snapshot { owner, name, .. }) = (self.managed.view()?, &self.snapshot);
@@ -129,12 +136,15 @@ impl Rollback {
         for volume in &present | &self.volumes {
             if self.volumes.contains(&volume) {
                 let is_there = self.snapshot.find(&newest.catalogue, &volume).is_some();
-                ensure!(is_there, "`{volume}@{name}` was deleted. `lockstep volume clone` copies what is left of it");
+                ensure!(is_there, "`{volume}@{name}` was deleted. To go back without it, add --skip-volume {volume}");
                 print(&format!("volume {volume}: goes back\n"))?;
             } else if newest.catalogue.volumes.contains_key(&volume) {
                 print(&format!("volume {volume}: stays as it is\n"))?;
             } else {
-                ensure!(!self.settings.volumes().contains(&volume), "the volume `{volume}` was deleted");
+                ensure!(
+                    !self.settings.volumes().contains(&volume),
+                    "the volume `{volume}` was deleted. Create an empty one first (lockstep volume create)"
+                );
             }
         }
         let others = records::others(&view, owner, &self.settings, &self.volumes)?;

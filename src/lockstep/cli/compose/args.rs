@@ -227,6 +227,9 @@ pub(super) enum Command {
         /// Also take this external volume back; may be given several times
         #[arg(long, value_name = "NAME")]
         volume: Vec<String>,
+        /// Leave this volume as it is; may be given several times
+        #[arg(long, value_name = "NAME")]
+        skip_volume: Vec<String>,
         /// Only say what would change
         #[arg(long)]
         dry_run: bool,

@@ -185,8 +185,8 @@ async fn operate(stack: &Stack<'_>, command: Command) -> anyhow::Result<()> {
         }
         Command::Backup { directory } => stack.backup(&directory).await,
         Command::Restore { replace, directory } => stack.restore(&directory, replace).await,
-        Command::Rollback { volume, dry_run, timeout, snapshot } => {
-            stack.rollback(snapshot.as_deref(), &volume, timeout, dry_run).await
+        Command::Rollback { volume, skip_volume, dry_run, timeout, snapshot } => {
+            stack.rollback(snapshot.as_deref(), &volume, &skip_volume, timeout, dry_run).await
         }
         Command::Port { protocol, service, port } => {
             Ok(print(&(stack.published_at(&service, port, &protocol)? + "\n"))?)
