@@ -26,10 +26,10 @@ fn survives_kills(mut pair: Pair, is_in_safe_mode: bool) {
         pair.joins(1 - primary);
         pair.protected(primary);
         pair.agrees(primary);
-        let status = pair.status(primary).unwrap();
-        assert_eq!(status.to_string().contains(" safe mode, which logs "), is_in_safe_mode, "{status}");
         let console = pair.console();
         goes_on(&console);
+        let status = pair.status(primary).unwrap();
+        assert_eq!(status.to_string().contains(" safe mode, which logs "), is_in_safe_mode, "{status}");
         pair.kill(primary);
         pair.waits_for(1 - primary, "unprotected");
         goes_on(&console);
