@@ -273,7 +273,7 @@ impl Status {
     /// What preemptions have logged, if they dominated the guest in the last second.
     #[doc(hidden)]
     pub fn dominant_preemptions(&self) -> Option<&LogKindStatus> {
-        const MIN_BYTES_PER_S: u64 = 20_000_000;
+        const MIN_BYTES_PER_S: u64 = 10_000_000;
         /// Pages that compress well still take time. An entry has up to 48.
         const MIN_ENTRIES_PER_S: u64 = 300;
         let preemptions = self.log_kinds.iter().find(|kind| kind.kind == Kind::Preemption.name());
