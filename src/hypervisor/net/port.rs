@@ -298,7 +298,7 @@ impl Port {
 
     /// Sends the packets that may leave. [`run`](Self::run) sends the rest if the link is full, or if there are so many
     /// packets that this thread would be busy for long.
-    pub(super) fn send(&self, wire: &mut Wire) {
+    fn send(&self, wire: &mut Wire) {
         let openings = (wire.openings, wire.is_open());
         let more = wire.send(self);
         if more || wire.full || openings != (wire.openings, wire.is_open()) {
@@ -481,7 +481,7 @@ impl Network for Port {
         let (at_once, address) = (state.may_leave(entry), state.addresses.newest());
         drop(state);
         self.switch.learn_address(address);
-        if at_once && !self.service.takes_output() {
+        if at_once {
             self.changed.notify_one();
         }
     }

@@ -2,12 +2,11 @@
 //! not wait.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
 use lockstep_machine::os::task::Runtime;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
 use super::entry::{Entry, Hosts};
 use super::publish::Listener;
@@ -24,9 +23,6 @@ pub struct Service {
     pub docker_api: OnceLock<super::docker::Server>,
     /// A change stops the thread, which then drops its receivers.
     stop: watch::Sender<()>,
-    /// See [`takes_output`](Self::takes_output).
-    is_sending: AtomicBool,
-    has_output: Notify,
 }
 
 /// Stops the thread when it is dropped.
@@ -72,16 +68,6 @@ impl Service {
         Ok(Running(self))
     }
 
-    /// Packets may leave at once. Returns whether this thread sends them. It does if it is their likely receiver, which
-    /// saves the wake-up of the main thread.
-    pub fn takes_output(&self) -> bool {
-        let is_sending = self.is_sending.load(SeqCst);
-        if is_sending {
-            self.has_output.notify_one();
-        }
-        is_sending
-    }
-
     /// Stops the thread, and waits for it.
     pub async fn finish(&self) {
         self.stop.send_replace(());
@@ -89,31 +75,13 @@ impl Service {
     }
 }
 
-/// Gives the output back to the main thread when it is dropped.
-struct Sending<'a>(&'a Port);
-
-impl Drop for Sending<'_> {
-    fn drop(&mut self) {
-        self.0.service.is_sending.store(false, SeqCst);
-        self.0.changed.notify_one();
-    }
-}
-
 async fn publish(port: Arc<Port>, listeners: Vec<Listener>, mut stop: watch::Receiver<()>) -> io::Result<()> {
     if listeners.is_empty() {
         return Ok(());
     }
-    let entry = Entry::start(Hosts::Pair(port.clone()))?;
+    let entry = Entry::start(Hosts::Pair(port))?;
     let open = listeners.into_iter().map(|listener| entry.serve(listener)).collect::<io::Result<Vec<_>>>()?;
-    port.service.is_sending.store(port.switch.has_gateway && port.lan.get().is_none(), SeqCst);
-    let sending = Sending(&port);
-    loop {
-        tokio::select! {
-            () = port.service.has_output.notified() => port.send(&mut port.wire()),
-            _ = stop.changed() => break,
-        }
-    }
-    drop(sending);
+    let _ = stop.changed().await;
     drop(open);
     entry.finish().await;
     Ok(())
