@@ -47,6 +47,16 @@ static void *sends(void *unused) {
     return unused;
 }
 
+static volatile int is_created;
+
+// The same, with a first signal that the first thread does not block. It does so in `pthread_create` and in the handler.
+static void *sends_to_first(void *unused) {
+    while (!is_created) usleep(1000);
+    kill(getpid(), SIGUSR1);
+    while (!taken_by) usleep(1000);
+    return sends(unused);
+}
+
 void signals(void) {
     struct sigaction action = {.sa_handler = plain}, old;
     sigset_t set, pending;
@@ -156,7 +166,8 @@ void signals(void) {
     pthread_t other;
     signal(SIGUSR1, notes_thread);
     siginterrupt(SIGUSR1, 1);
-    CASE(pthread_create(&other, 0, sends, 0));
+    CASE(pthread_create(&other, 0, sends_to_first, 0));
+    is_created = 1;
     soon.tv_sec = 5;
     CASE(nanosleep(&soon, 0));
     heard = 1;
