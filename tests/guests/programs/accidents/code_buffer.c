@@ -36,8 +36,24 @@ static void compile(int sharing, int rights) {
     assert(WTERMSIG(wait_status()) == SIGSEGV);
 }
 
+// Another process writes without a fault in this one. Shared code gets no patch, so only a fault shows the new check.
+static void compile_in_another_process(void) {
+    char *code = memset(map(0, PAGES * PAGE, MAP_SHARED, -1), 0xc3, PAGES * PAGE);
+    run(code);
+    OK(mprotect(code, PAGES * PAGE, PROT_READ | PROT_WRITE));
+    if (!OK(fork())) memcpy(code, PROBE, sizeof PROBE), _exit(0);
+    assert(wait_status() == 0 && !memcmp(code, PROBE, sizeof PROBE));
+    OK(mprotect(code, PAGES * PAGE, PROT_READ | PROT_EXEC));
+    // After a fork, the first use of the stack may fault too.
+    faults();
+    long before = faults();
+    ((void (*)(void))code)();
+    assert(faults() > before);
+}
+
 int main(void) {
     compile(MAP_PRIVATE, PROT_READ | PROT_WRITE);
     compile(MAP_PRIVATE, PROT_READ | PROT_WRITE | PROT_EXEC);
     compile(MAP_SHARED, PROT_READ | PROT_WRITE);
+    compile_in_another_process();
 }
