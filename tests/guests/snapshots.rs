@@ -156,6 +156,17 @@ services: {{db: {{<<: *small, volumes: ['./db:/data']}}, app: {{<<: *small, {app
     assert_eq!((state().as_str(), services(user).len()), ("1 v1 old new old", 2));
     version(1, "");
     assert_eq!(user.gets("compose up -d").0, "shop-db: nothing changes\nshop-app: nothing changes\n");
+
+    // The old version runs on after `--no-start`, and what it writes must survive a rollback.
+    version(2, "");
+    user.gets("compose up --no-start");
+    mark("late");
+    user.gets("compose up -d");
+    mark("new");
+    user.gets("compose rollback");
+    assert_eq!(state(), "1 v1 late new late");
+    version(1, "");
+
     user.gets(advice(&said, "to return to the newer data: lockstep "));
     assert_eq!((state().as_str(), services(user).len()), ("2 v2 new new new", 3));
     user.gets("compose down --volumes --remove-orphans");
@@ -185,7 +196,7 @@ fn a_vm_goes_back_with_its_data_only_when_asked() {
     let update = |words: &str| format!("update vm --grace 0 --arbiter {} {words}", arbiter(user));
     let has =
         |data: &str| eventually(data, || (does(user, "exec vm sh -c | cat /data/file; true") == data).then_some(()));
-    does(user, "protect vm --backups 0 --memory 272 -v data:/data:size=16M app:1");
+    does(user, "protect vm --backups 0 --memory 272 -v data:/data:size=16M -v spare:/spare:size=16M app:1");
     has("v1\n");
     user.is_refused(&update("app:2 -- nosuchprogram"), "runs on unchanged");
     assert_eq!(snapshots(user), [""; 0]);
@@ -201,4 +212,13 @@ fn a_vm_goes_back_with_its_data_only_when_asked() {
 
     succeeded(user.run(&update("app:2"), &[("LOCKSTEP_NO_SNAPSHOT", "1")]));
     user.is_refused(&update("--rollback --with-data"), "no snapshot from before its last update");
+
+    // A scheduled snapshot that lacks a volume must not replace the last one.
+    does(user, "protect vm --snapshots 6h --snapshots-keep last=1");
+    let take = format!("snapshots take vm --arbiter {}", arbiter(user));
+    let last = user.gets(&take).0;
+    does(user, "stop --grace 0 vm");
+    does(user, "volume delete spare");
+    user.is_refused(&take, "the volume `spare` of");
+    assert!(snapshots(user).iter().any(|name| name == last.trim()), "{last} has expired");
 }
