@@ -11,7 +11,7 @@ use super::services::unmark_finished;
 use crate::records::placement::Placement;
 use crate::spec::Spec;
 use crate::state::writer::{Placing, Written};
-use crate::state::{Versioned, View};
+use crate::state::{Versioned, View, Vm};
 
 /// Stops a VM that agents may manage. The agents are informed, so that they do not start it again.
 pub async fn stop(name: &str, managed: &Managed, grace: Duration) -> anyhow::Result<ExitCode> {
@@ -59,6 +59,18 @@ pub(super) async fn stop_guest(name: &str, managed: &Managed, grace: Duration) -
             return loss.map_or(Ok(status), Err);
         }
     }
+}
+
+/// Ends the retries of a failed restore, and waits for the one that is under way. If that succeeds, the VM runs on.
+pub(super) async fn end_restores(name: &str, managed: &Managed, vm: &Vm) -> anyhow::Result<()> {
+    if let Some((spec, placement)) = vm.spec.as_ref().zip(vm.placement.as_ref())
+        && keep_down(name, managed, spec, placement).await?
+    {
+        let is_over = |vm: &Vm| vm.sides.is_empty() || vm.runner().is_some();
+        let what = format!("the end of the last restore of `{name}`");
+        managed.until(&what, |view| view.vms.get(name).is_none_or(is_over).then_some(())).await?;
+    }
+    Ok(())
 }
 
 /// Records that a VM which does not run is to stay down. Returns false if its placement has changed meanwhile.

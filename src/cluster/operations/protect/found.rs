@@ -5,7 +5,7 @@ use lockstep_hypervisor::status::Role;
 
 use super::by_hand::StartedByHand;
 use crate::records::Host;
-use crate::records::placement::Placement;
+use crate::records::placement::{Placement, Why};
 use crate::spec::Spec;
 use crate::state::{View, Vm};
 
@@ -59,6 +59,13 @@ impl<'a> Found<'a> {
         let has_failed =
             |agent: &Host| agent.failed.get(self.name).is_some_and(|failure| failure.number == placement.number);
         !placement.asked && agent.is_some_and(|agent| !has_failed(agent))
+    }
+
+    /// Whether a restore from its log has failed, and a host tries again.
+    pub fn retries_restore(&self) -> bool {
+        let is_restoring = |it: &&Placement| it.restore.is_some() && it.primary.is_some() && it.ended.is_none();
+        let has_failed = |it: &Placement| it.out.iter().any(|out| out.why == Why::Failed);
+        self.vm.runner().is_none() && self.placement().filter(is_restoring).is_some_and(has_failed)
     }
 
     /// Whether it exists, and gets these settings only by a boot.

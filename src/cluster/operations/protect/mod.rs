@@ -26,6 +26,7 @@ pub(crate) use self::{bootable::root_here, image::send, unchanged::first_differe
 use super::networks::Reading;
 use super::orders::Managed;
 use super::safeguard::Safeguard;
+use super::stop::end_restores;
 use super::volumes;
 use crate::launch_settings::{Amendment, Disk, Guest, Root};
 use crate::records::{Document, MAX_BYTES};
@@ -171,6 +172,10 @@ impl<'a> Request<'a> {
             Mode::Change => modes::change(&found, wanted)?,
             Mode::NextBoot => modes::next_boot(&found, wanted)?,
             Mode::Create => modes::create(&found, wanted)?,
+            // The retry would take the generation that the boot needs.
+            Mode::BootAnew if found.retries_restore() => {
+                return end_restores(name, managed, &found.vm).await.map(|()| Written::Overtaken);
+            }
             Mode::BootAnew => modes::boot_anew(&found, wanted)?,
             Mode::Update => modes::update(&found, wanted, [self.primary, self.backup]).await?,
             Mode::Rollback => modes::rollback(&found, wanted, [self.primary, self.backup]).await?,
