@@ -93,11 +93,13 @@ fn frequent_digests_leave_a_guest_time_to_run_after_a_preemption() {
 #[test]
 fn generated_code_that_writes_much_is_rarely_preempted() {
     let directory = tempfile::tempdir().unwrap();
-    let program = compiled(directory.path(), include_str!("programs/tripwires.c"));
+    // An emulated host has no compiler, so scripts/test-emulated brings the image.
+    let image = std::env::var("LOCKSTEP_TRIPWIRES_IMAGE")
+        .unwrap_or_else(|_| support::linux::compiled_image(directory.path(), include_str!("programs/tripwires.c")));
     let log = directory.path().join("log");
     for pattern in ["sweep", "scatter"] {
         let record = ["record", "--overwrite", "--memory", "272", "--digest-interval", "200", "--log", path(&log)];
-        let recorded = lockstep(&[&record[..], &program.each_ref().map(String::as_str), &[pattern, "4"]].concat());
+        let recorded = lockstep(&[&record[..], &["--root", &image, "--", "/program", pattern, "4"]].concat());
         assert_eq!(recorded.stdout, b"all counted\n", "{pattern}: {}", text(&recorded));
         let replayed = text(&lockstep(&["replay", path(&log)]));
         assert!(replayed.contains("stdout: equivalent"), "{pattern}: {replayed}");
