@@ -95,7 +95,7 @@ fn generated_code_that_writes_much_is_rarely_preempted() {
     let directory = tempfile::tempdir().unwrap();
     // An emulated host has no compiler, so scripts/test-emulated brings the image.
     let image = std::env::var("LOCKSTEP_TRIPWIRES_IMAGE")
-        .unwrap_or_else(|_| support::linux::compiled_image(directory.path(), include_str!("programs/tripwires.c")));
+        .unwrap_or_else(|_| compiled_image(directory.path(), include_str!("programs/tripwires.c")));
     let log = directory.path().join("log");
     for pattern in ["sweep", "scatter"] {
         let record = ["record", "--overwrite", "--memory", "272", "--digest-interval", "200", "--log", path(&log)];
