@@ -3,7 +3,7 @@
 //! The two kinds of cores of a hybrid processor differ in undefined flags, which guests store in memory. So a guest
 //! stays on one kind. Without hardware virtualisation, code that the guest's kernel has not rewritten can also read the
 //! number of its processor. While there may be such code ([`NEW_CODE`](lockstep_abi::pv::NEW_CODE)), the guest stays on
-//! one processor, unless the back end traps `cpuid` and [answers as that one](cpuid_of_first).
+//! one processor, unless the back end traps `cpuid` and answers as that one.
 
 use std::arch::x86_64::{__cpuid, __cpuid_count};
 use std::cell::Cell;
