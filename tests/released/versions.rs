@@ -22,7 +22,8 @@ fn documented() -> Vec<(PathBuf, String, String)> {
 /// The constants of a source file: each name, and the last number in its value.
 fn constants(file: &Path) -> Vec<(String, String)> {
     let constant = |line: &str| {
-        let (name, rest) = line.trim_start_matches("pub ").strip_prefix("const ")?.split_once(':')?;
+        let line = if line.starts_with("pub") { line.split_once(' ')?.1 } else { line };
+        let (name, rest) = line.strip_prefix("const ")?.split_once(':')?;
         let mut numbers = rest.split_once('=')?.1.split(|letter: char| !letter.is_ascii_digit());
         Some((name.to_owned(), numbers.rfind(|number| !number.is_empty())?.to_owned()))
     };
