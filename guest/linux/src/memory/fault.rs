@@ -104,13 +104,11 @@ impl Area {
 
     /// How the page at `address` is mapped after the area, which begins at `start`, has got another protection. JIT
     /// compilers make a whole buffer writable to add one function. So checked code stays write-protected, and needs no
-    /// new check unless it is written. A file's pages can change without a fault, and so can those that another
-    /// mapping has had.
+    /// new check unless it is written. A file's pages can change without a fault.
     pub(super) fn reprotected(&self, start: u64, address: u64, old: Mapping) -> Mapping {
         let new = self.mapping(address - start, old.frame);
         let is_written_soon = self.protection.write && self.end - start <= SMALL_CODE * PAGE;
-        let was_aliased = matches!(&self.backing, Backing::Pages(pages, _) if pages.was_aliased());
-        match old.is_checked && self.file.is_none() && !was_aliased && !is_written_soon {
+        match old.is_checked && self.file.is_none() && !is_written_soon {
             true => Mapping { access: new.access.min(Access::Read), execute: self.protection.execute, ..old },
             false => new,
         }
@@ -150,17 +148,21 @@ impl Memory {
             Intent::Execute => execute,
         };
         let write = intent == Intent::Write;
-        match (self.map.get(page).filter(|old| old.is_resident() || !write), &area.backing) {
+        let stale = match (self.map.get(page).filter(|old| old.is_resident() || !write), &area.backing) {
             _ if !is_allowed => Err(EACCES),
             (Some(old), _) => self.fault_in_mapped(start, area, page, old.frame, write),
             (None, Backing::Zero) => self.fault_in_anonymous(start, area, page, write),
             (None, Backing::Pages(pages, first)) => self.fault_in_file(start, area, page, (pages, *first), write),
-        }
+        }?;
+        Ok(if write && area.shared { stale.max(self.before_shared_write(page)) } else { stale })
     }
 
     /// Sets whether the program can execute the page at `address` without a fault. After `false`, flush the TLB.
     pub fn allow_execution(&self, address: u64, execute: bool) {
         let page = address & !(PAGE - 1);
+        if execute {
+            self.before_shared_execution(page);
+        }
         self.map.change(page..page + PAGE, |_, old| {
             Some(Mapping { execute, is_checked: execute && old.access != Access::Write, ..old })
         });
@@ -230,7 +232,9 @@ impl Memory {
             let new = area.mapping(at - start, old.frame);
             // Code that was checked keeps its rights until it is written.
             let is_checked = old.is_checked || old.execute && !new.execute;
-            Some(if is_checked && !(write && at == page) { old } else { new })
+            // Shared code stays writable: one instruction or system call may need several pages.
+            let is_being_written = area.shared && area.file.is_none() && old.access > new.access;
+            Some(if (is_checked || is_being_written) && !(write && at == page) { old } else { new })
         });
         Ok(if was_checked && write { Stale::Neighbours } else { Stale::Rights })
     }
@@ -268,17 +272,7 @@ impl Memory {
         Ok(stale)
     }
 
-    /// The area that begins at `start` is about to get pages.
-    pub(super) fn note_mapping(&self, start: u64, area: &Area) {
-        if area.shared
-            && let Backing::Pages(pages, first) = &area.backing
-        {
-            pages.note_mapping(self.map.root(), start.wrapping_sub(first.wrapping_mul(PAGE)));
-        }
-    }
-
     fn fault_in_file(&self, start: u64, area: &Area, page: u64, file: (&Pages, u64), write: bool) -> Answer<Stale> {
-        self.note_mapping(start, area);
         let stale = self.map_from_file(start, area, page, file, write)?;
         if area.is_data() && file.0.has_derived() && area.end - start <= SMALL_DATA * PAGE && !frames::is_short() {
             for at in (start..area.end).step_by(PAGE as usize).filter(|&at| self.map.get(at).is_none()) {

@@ -10,6 +10,7 @@ pub mod kernel_map;
 pub mod page_map;
 pub mod pages;
 mod sample;
+mod shared_code;
 mod shown;
 pub mod tripwires;
 pub mod usage;
@@ -139,11 +140,15 @@ pub fn release(memory: Rc<RefCell<Memory>>) {
     }
 }
 
+/// The address spaces that have run.
+fn spaces() -> Vec<Rc<RefCell<Memory>>> {
+    SPACES.borrow_mut().values().filter_map(Weak::upgrade).collect()
+}
+
 /// Unmaps pages of files from all address spaces. `which` gets an area and its pages, and returns the range of pages to
 /// unmap. `copies`: also the private copies of these pages.
 fn unmap_everywhere(copies: bool, which: impl Fn(&Area, &Pages) -> Option<Range<u64>>) {
-    let spaces: Vec<_> = SPACES.borrow_mut().values().filter_map(Weak::upgrade).collect();
-    for memory in spaces.iter().filter_map(|memory| memory.try_borrow().ok()) {
+    for memory in spaces().iter().filter_map(|memory| memory.try_borrow().ok()) {
         let mut changed = false;
         for (start, area) in memory.areas() {
             safepoint();
@@ -551,7 +556,6 @@ impl Memory {
             self.insert(new, Area { end: new + length, ..area });
             return self.unmap(new, length).and(Err(error));
         }
-        self.note_mapping(new, &area);
         let place = |at: u64, mapping| self.map.set(at - old.start + new, mapping).expect("its tables exist");
         if self.map.change(moved, |at, mapping| (place(at, mapping), None).1) {
             self.map.flush();

@@ -16,6 +16,7 @@ use lockstep_heap::for_cache;
 
 use crate::errno::{ABSENT, Answer, ENOMEM, ENOSPC, ENXIO};
 use crate::memory::frames::{self, Frame, PAGE};
+use crate::memory::shared_code::SharedCode;
 
 /// The contents of pages that were never written.
 pub enum Source {
@@ -138,9 +139,7 @@ pub struct Pages {
     changes: Cell<u64>,
     /// Whether the next change must be noticed. Then no shared mapping has a writable page.
     is_write_protected: Cell<bool>,
-    /// The page map that has last mapped a page as shared, and the address of page 0 in it.
-    last_mapping: Cell<Option<(u64, u64)>>,
-    was_aliased: Cell<bool>,
+    pub(super) code: SharedCode,
     quota: Option<Rc<Quota>>,
 }
 
@@ -171,8 +170,7 @@ impl Pages {
             cached: RefCell::new(BTreeMap::new()),
             derived: RefCell::new(None),
             changes: Cell::new(0),
-            last_mapping: Cell::new(None),
-            was_aliased: Cell::new(false),
+            code: SharedCode::default(),
             quota: None,
         }
     }
@@ -214,18 +212,6 @@ impl Pages {
     /// Whether a value is [derived](Self::derived) from it, so that it is a program or a library.
     pub fn has_derived(&self) -> bool {
         self.derived.borrow().is_some()
-    }
-
-    /// A shared mapping gets pages. In this page map, it would have page 0 at the address `base`.
-    pub(super) fn note_mapping(&self, page_map: u64, base: u64) {
-        if self.last_mapping.replace(Some((page_map, base))).is_some_and(|last| last != (page_map, base)) {
-            self.was_aliased.set(true);
-        }
-    }
-
-    /// Whether more than one shared mapping has ever had pages.
-    pub(super) fn was_aliased(&self) -> bool {
-        self.was_aliased.get()
     }
 
     /// Makes the next write through a shared mapping fault.
@@ -360,7 +346,7 @@ impl Pages {
         match &self.source {
             _ if self.is_write_protected.get() => false,
             Source::Stored(stored, _) => stored.mapped.borrow().contains_key(&index),
-            _ => true,
+            _ => !self.code.contains(index),
         }
     }
 
@@ -458,6 +444,7 @@ impl Pages {
         let is_in_ram = matches!(self.source, Source::Zero);
         if is_in_ram {
             self.change();
+            self.code.forget(range.clone());
             self.release(range, |_| true, false);
         }
         is_in_ram
