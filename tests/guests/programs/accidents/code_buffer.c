@@ -45,7 +45,7 @@ static long faults_of_calls(char *code) {
 
 // As in php-fpm. The worker keeps its pages between its writes, and this process need not call mprotect.
 static void compile_in_a_worker(int rights) {
-    static char returns[PAGES * PAGE];
+    char returns[PAGES * PAGE];
     char *code = memset(map(0, PAGES * PAGE, MAP_SHARED, -1), 0xc3, PAGES * PAGE), pages;
     int orders[2], answers[2], file = OK(memfd_create("returns", 0));
     OK(write(file, memset(returns, 0xc3, sizeof returns), sizeof returns));
