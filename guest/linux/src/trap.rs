@@ -4,7 +4,7 @@ use linux_raw_sys::general::{
     FPE_FLTDIV, FPE_FLTINV, FPE_FLTOVF, FPE_FLTRES, FPE_FLTUND, SIGBUS, SIGFPE, SIGILL, SIGSEGV, SIGTRAP,
 };
 use lockstep_rewriter::Transcendental;
-use lockstep_rewriter::unrewritten::REPLACED_FXSAVE;
+use lockstep_rewriter::unrewritten::{REPLACED_FXSAVE, REPLACED_PUSHF};
 use lockstep_runtime::safepoint;
 
 use crate::arch::entry::{self, Registers};
@@ -184,6 +184,9 @@ fn handle(registers: &mut Registers, error: u64, was_quiet: bool) {
         registers.rip
     } else if vector == INVALID_OPCODE && memory::user::get(registers.rip) == Ok(REPLACED_FXSAVE) {
         emulate::fxsave(registers).unwrap_or_else(|address| page_fault(registers, address, WRITE));
+        registers.rip
+    } else if vector == INVALID_OPCODE && memory::user::get(registers.rip) == Ok(REPLACED_PUSHF) {
+        emulate::pushf(registers).unwrap_or_else(|address| page_fault(registers, address, WRITE));
         registers.rip
     } else {
         let again = stubs::leave(registers);

@@ -6,7 +6,7 @@
 use alloc::vec;
 use alloc::vec::Vec;
 
-use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction};
+use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic, Register};
 
 use crate::Trapped;
 use crate::explore::is_usual;
@@ -15,6 +15,10 @@ use crate::trapped::INVALID;
 /// `fxsave64 [rsp]`, with an invalid opcode in place of its prefix.
 #[doc(hidden)]
 pub const REPLACED_FXSAVE: [u8; 5] = [INVALID, 0x0f, 0xae, 0x04, 0x24];
+/// An invalid opcode in place of `pushf`, and the `sub rsp, 8` that follows it in Java's stubs.
+#[doc(hidden)]
+pub const REPLACED_PUSHF: [u8; 5] = [INVALID, 0x48, 0x83, 0xec, 0x08];
+const PUSHF: u8 = 0x9c;
 
 /// The name of a clock or random instruction whose opcode is in these bytes. It may be a part of another one, or data.
 pub fn may_have(code: &[u8]) -> Option<&'static str> {
@@ -32,16 +36,45 @@ pub fn may_have_cpuid(code: &[u8]) -> bool {
     code.windows(2).any(|bytes| bytes == [0x0f, 0xa2])
 }
 
-/// The offsets of what looks like the `fxsave64 [rsp]` after a `sub rsp, SIZE`, with which Java saves its registers.
-#[doc(hidden)]
-pub fn fxsave_candidates(code: &[u8]) -> impl Iterator<Item = usize> {
-    let is_save = |bytes: &[u8]| matches!(bytes, [0x48, 0x81, 0xec, _, _, 0, 0, 0x48, 0x0f, 0xae, 0x04, 0x24]);
-    (7..).zip(code.windows(12)).filter_map(move |(at, bytes)| is_save(bytes).then_some(at))
+/// The offsets of what looks like the `pushf` and the `fxsave64 [rsp]` with which Java saves its registers, each with the
+/// offset of that `fxsave`. One may have been replaced without the other, since a page may end between them.
+fn save_candidates(code: &[u8]) -> impl Iterator<Item = (usize, usize)> {
+    // After a `sub rsp, SIZE`.
+    let is_save = |it: &[u8]| matches!(it, [0x48, 0x81, 0xec, _, _, 0, 0, 0x48 | INVALID, 0x0f, 0xae, 0x04, 0x24]);
+    (7..).zip(code.windows(12)).filter(move |(_, bytes)| is_save(bytes)).flat_map(|(fxsave, _)| {
+        let both = pushf_before(code, fxsave).into_iter().chain([fxsave]);
+        both.filter(|&at| code[at] != INVALID).map(move |at| (at, fxsave))
+    })
 }
 
-/// The instruction at an offset. One that was replaced earlier reads as a `nop`, since the program goes on after it.
+/// The offset of a `pushf` after which all general registers, and nothing else, go onto the stack up to this `fxsave`.
+fn pushf_before(code: &[u8], fxsave: usize) -> Option<usize> {
+    const MAX_DISTANCE: usize = 128;
+    const REGISTERS: usize = 15;
+    let is_pushf = |&at: &usize| code[at] == PUSHF && code[at + 1..].starts_with(&REPLACED_PUSHF[1..]);
+    let at = (fxsave.saturating_sub(MAX_DISTANCE)..fxsave).rfind(is_pushf)?;
+    let mut stores = 0;
+    for one in trace(code, at + 1) {
+        if one.code() == Code::Mov_rm64_r64 && one.memory_base() == Register::RSP {
+            stores += 1;
+        } else if one.mnemonic() != Mnemonic::Sub || one.op0_register() != Register::RSP {
+            return (one.ip() == fxsave as u64 && stores >= REGISTERS).then_some(at);
+        }
+    }
+    None
+}
+
+/// Whether [`save_patches`] may find anything.
+#[doc(hidden)]
+pub fn may_have_save(code: &[u8]) -> bool {
+    save_candidates(code).next().is_some()
+}
+
+/// The instruction at an offset. One that was replaced earlier reads as a `pushf` or a `nop`, since the program goes on
+/// after it.
 fn decode(code: &[u8], at: usize) -> Option<Instruction> {
     let rest = code.get(at..)?;
+    let rest = if rest.starts_with(&REPLACED_PUSHF) { &[PUSHF][..] } else { rest };
     let mut instruction = Decoder::with_ip(64, rest, at as u64, DecoderOptions::NONE).into_iter().next()?;
     let fxsave = rest.starts_with(&REPLACED_FXSAVE).then_some(REPLACED_FXSAVE.len());
     if let Some(length) = fxsave.or(Trapped::decode(rest).map(|(_, length)| length)) {
@@ -146,13 +179,14 @@ fn callee(code: &[u8], base: u64, at: usize) -> Option<u64> {
     }
 }
 
-/// The same for Java's `fxsave`, in code at the address `base`. Its stubs share pages, and some first run after days. So
-/// one that `entry` does not reach also counts if it goes on to call an address that `is_in_jvm`. That address is only
-/// known at run time, and other programs have none.
+/// The same for Java's `pushf` and `fxsave`, in code at the address `base`. Its stubs share pages, and some first run after
+/// days. So one that `entry` does not reach also counts if it goes on to call an address that `is_in_jvm`. That address is
+/// only known at run time, and other programs have none.
 #[doc(hidden)]
-pub fn fxsave_patches(code: &[u8], base: u64, entry: usize, is_in_jvm: impl Fn(u64) -> bool) -> Vec<(usize, u8)> {
-    let saves = reached(code, entry, Calls::MayNotReturn).filter(|one| one.code() == Code::Fxsave64_m512byte);
-    let saves = Vec::from_iter(saves.map(|one| one.ip() as usize));
+pub fn save_patches(code: &[u8], base: u64, entry: usize, is_in_jvm: impl Fn(u64) -> bool) -> Vec<(usize, u8)> {
+    let is_save = |one: &Instruction| matches!(one.code(), Code::Pushfq | Code::Fxsave64_m512byte);
+    let saves = Vec::from_iter(reached(code, entry, Calls::MayNotReturn).filter(is_save).map(|one| one.ip() as usize));
     let has_evidence = |at| looks_like_code(code, at) && callee(code, base, at).is_some_and(&is_in_jvm);
-    fxsave_candidates(code).filter(|&at| saves.contains(&at) || has_evidence(at)).map(|at| (at, INVALID)).collect()
+    let proven = save_candidates(code).filter(|&(at, fxsave)| saves.contains(&at) || has_evidence(fxsave));
+    proven.map(|(at, _)| (at, INVALID)).collect()
 }

@@ -43,13 +43,22 @@ __attribute__((noinline)) static unsigned long stir(unsigned long value, char *p
     return value;
 }
 
-// Generated code saves and loads the registers as Java does, which must not change its argument.
-static double through_fxsave(double value) {
-    // sub rsp, 520; fxsave64 [rsp]; xorps xmm0, xmm0; fxrstor64 [rsp]; add rsp, 520; ret
-    static const char code[] = "\x48\x81\xec\x08\2\0\0\x48\x0f\xae\x04\x24\x0f\x57\xc0\x48\x0f\xae\x0c\x24\x48\x81\xc4\x08\2\0\0\xc3";
+// Saves and loads the registers as Java's stubs do, after an `imul` that leaves four flags undefined. It keeps the pushed
+// flags, and returns its last argument plus the carry.
+typedef double Stub(long factor, long *pushed, double value);
+extern const char stub[], stub_end[];
+__asm__(".pushsection .data; stub: imul %rdi, %rdi; pushf; sub $8, %rsp; sub $128, %rsp\n"
+        ".rept 15; mov %rdi, 8(%rsp); .endr\n"
+        "sub $520, %rsp; fxsave64 (%rsp); xorps %xmm0, %xmm0; fxrstor64 (%rsp); add $656, %rsp\n"
+        "mov (%rsp), %rax; mov %rax, (%rsi); xor %eax, %eax; popf; setc %al; cvtsi2sd %eax, %xmm1; addsd %xmm1, %xmm0\n"
+        "ret; stub_end: .popsection");
+
+static double through_generated_stub(double value) {
+    static long pushed[64];
     volatile char *page = (char *)call(SYS_mmap, 0, 4096, 7, 0x22);
-    for (int at = 0; at < sizeof code; at++) page[at] = code[at];
-    return ((double (*)(double))page)(value);
+    for (int at = 0; at < stub_end - stub; at++) page[at] = stub[at];
+    for (int shift = 0; shift < 64; shift++) value = ((Stub *)page)(3UL << shift, pushed + shift, value);
+    return value;
 }
 
 int main(void) {
@@ -57,7 +66,7 @@ int main(void) {
     long action[] = {(long)on_alarm, 0x14000000, (long)sigreturn, 0}, timer[] = {0, 20000, 0, 20000};
     call(SYS_rt_sigaction, 14, (long)action, 0, 8);
     call(SYS_setitimer, 0, (long)timer, 0, 0);
-    unsigned long value = through_fxsave(7);
+    unsigned long value = through_generated_stub(7);
     for (int i = 0; i < 40; i++) {
         functions((i - 20) * 0.7L, i * i * 0.31L + 0.01L);
         value = stir(value, pages[i]);

@@ -18,6 +18,16 @@ pub fn cpuid(registers: &mut Registers) {
     (registers.rax, registers.rbx, registers.rcx, registers.rdx) = (rax, rbx, rcx, rdx);
 }
 
+/// Executes a [replaced `pushf`](lockstep_rewriter::unrewritten::REPLACED_PUSHF). Nothing tells which of the flags are
+/// undefined, so all come from the log. If the store fails, returns the address of the fault.
+pub fn pushf(registers: &mut Registers) -> Result<(), u64> {
+    let top = registers.rsp.wrapping_sub(8);
+    user::check(top, 1, true).map_err(|_| top)?;
+    user::put(top, registers.copy_with_logged_flags().flags).map_err(|_| top + 7)?;
+    (registers.rsp, registers.rip) = (top, registers.rip + 1);
+    Ok(())
+}
+
 /// Stores what a [replaced `fxsave`](REPLACED_FXSAVE) would. If that fails, returns the address of the fault.
 pub fn fxsave(registers: &mut Registers) -> Result<(), u64> {
     user::check(registers.rsp, 1, true).map_err(|_| registers.rsp)?;

@@ -158,9 +158,10 @@ pub fn check(&Registers { rip, rsp, .. }: &Registers, address: u64) {
     }
 }
 
-/// Whether Java's `fxsave` may need a patch here. It leaves the host's `MXCSR_MASK` on the stack.
-fn may_have_fxsave(code: &[u8]) -> bool {
-    cpu::get().is_portable() && unrewritten::fxsave_candidates(code).next().is_some()
+/// Whether Java's `pushf` or `fxsave` may need a patch here. They leave undefined flags and the host's
+/// `MXCSR_MASK` on the stack.
+fn may_have_save(code: &[u8]) -> bool {
+    cpu::get().is_portable() && unrewritten::may_have_save(code)
 }
 
 /// Has the first of these pages checked again after a write, and all at their next call if they may need more patches.
@@ -170,7 +171,7 @@ fn watch(pages: Range<u64>, rsp: u64, is_writable: bool) {
     let continues_call = memory.borrow().watched_call.as_ref().is_some_and(|(called, _)| called.start + PAGE == page);
     let has_stack = is_program(rsp, 8) && rsp.is_multiple_of(8) && memory.borrow().is_present(rsp, false);
     let code = user::input(page, (pages.end - page) as usize).ok().filter(|_| has_stack && !continues_call);
-    let is_suspect = code.is_some_and(|code| unrewritten::may_have_cpuid(code) || may_have_fxsave(code));
+    let is_suspect = code.is_some_and(|code| unrewritten::may_have_cpuid(code) || may_have_save(code));
     // If this is no return address, at worst another page gets a needless fault. Only stubs must never get one.
     let caller = is_suspect.then(|| user::get::<u64>(rsp).ok()).flatten().map(|at| at & !(PAGE - 1));
     let may_call = |(_, area): (u64, &Area)| area.protection.execute && area.code != Code::Stubs;
@@ -203,16 +204,16 @@ fn patch(rip: u64, Range { start, end }: Range<u64>) {
             announce();
         }
     }
-    if may_have_fxsave(code) {
+    if may_have_save(code) {
         let is_jvm = |(_, area): (u64, &Area)| area.protection.execute && area.name.ends_with(b"/libjvm.so");
         let is_in_jvm = |at| memory.borrow().area_at(at).is_some_and(is_jvm);
-        patches.extend(unrewritten::fxsave_patches(code, start, entry, is_in_jvm));
+        patches.extend(unrewritten::save_patches(code, start, entry, is_in_jvm));
     }
     if patches.is_empty() {
         return;
     }
     for (offset, byte) in patches {
-        // Only the single byte of an `fxsave` can lack memory, and then that instruction still works.
+        // Only the single byte of a `pushf` or an `fxsave` can lack memory, and then that instruction still works.
         let _ = memory.borrow().patch(start + offset as u64, byte);
     }
     // Probes come in groups, and each is patched only when it is called.

@@ -4,6 +4,12 @@
 #define SAVE "\x48\x81\xec\x08\2\0\0\x48\x0f\xae\x04\x24"
 // fxrstor64 [rsp]; add rsp, 520; ret
 #define RESTORE "\x48\x0f\xae\x0c\x24\x48\x81\xc4\x08\2\0\0\xc3"
+// pushf; sub rsp, 8; sub rsp, 128; 15 times mov [rsp], rax
+#define PUSHF "\x9c\x48\x83\xec\x08"
+#define STORES "\x48\x89\x04\x24\x48\x89\x04\x24\x48\x89\x04\x24"
+#define PUSH_ALL PUSHF "\x48\x81\xec\x80\0\0\0" STORES STORES STORES STORES STORES
+// add rsp, 656; popf; ret
+#define POP_ALL "\x48\x81\xc4\x90\2\0\0\x9d\xc3"
 // push rbx; xor eax, eax; cpuid; pop rbx; ret
 #define PROBE "\x53\x31\xc0\x0f\xa2\x5b\xc3"
 // mov r10, callee; call r10
@@ -31,6 +37,9 @@ int main(void) {
     // Nothing proves that a call returns, or that what would call a program is code.
     assert(!CHANGES("\x48\x85\xe4\x74\1\xc3" CALL, PROBE));
     assert(!CHANGES("\xc3", SAVE CALL RESTORE));
+    assert(!CHANGES("\xc3", PUSH_ALL SAVE CALL POP_ALL));
+    // The `pushf` is an operand, and only the `fxsave` is code: push rax; mov al, 0x9c
+    assert(CHANGES("\x50\xb0", PUSH_ALL SAVE "\x48\x81\xc4\x98\2\0\0\xc3") && *last_rest == *PUSHF);
 
     int jvm = OK(open("/libjvm.so", O_RDWR | O_CREAT, 0700));
     OK(write(jvm, "\xc3", 1));
@@ -42,11 +51,15 @@ int main(void) {
     assert(!CHANGES("\x48\x85\xe4\x74\1\xc3\xff\xd0", "\x0f\xa2" SAVE));
     // A call that only pushes their address: pop rax; ret
     assert(!CHANGES("\xe8\2\0\0\0", "\x0f\xa2\x58\xc3"));
+    // A constant just before a stub.
+    assert(CHANGES("\xc3", PUSHF SAVE CALL RESTORE) && *last_rest == *PUSHF);
 
     // Code is patched: if it is reached, if it calls the JVM as Java's stubs do, or else when it is called.
     assert(CHANGES("", SAVE RESTORE));
     assert(CHANGES("\xe8\1\0\0\0\xc3", PROBE));
     assert(CHANGES("\xc3", SAVE CALL RESTORE));
+    assert(CHANGES("", PUSH_ALL SAVE POP_ALL) && *last_rest != *PUSHF);
+    assert(CHANGES("\xc3", PUSH_ALL SAVE CALL POP_ALL) && *last_rest != *PUSHF);
     assert(!CHANGES("\xc3", SAVE RESTORE));
     ((void (*)(void))last_rest)();
     assert(memcmp(last_rest, SAVE, sizeof SAVE - 1));
