@@ -10,19 +10,23 @@ const PAGE: &str = "docs/reference/services.md";
 const BEGIN: &str = "<!-- begin: scripts/campaign services -->\n";
 const END: &str = "<!-- end -->\n";
 const UNTRIED: &str = "| not tried yet |\n";
-const HEAD: &str = "| service | what | from | does its job | survives the kill | replays | restarts on its data \
-                    | cause of the failure |\n\
-                    | --- | --- | --- | --- | --- | --- | --- | --- |\n";
+const PASSES: &str = "| passes";
+const HEAD: &str = "| service | what | from | result |\n| --- | --- | --- | --- |\n";
+/// In the order of [`Verdicts::all`].
+const STEPS: [&str; 4] = ["its job", "the kill", "the replay", "the restart"];
 
 /// A service's row. A failure without a known cause gets the trial's message.
 pub fn row(service: &Service, origin: &str, verdicts: &Verdicts) -> String {
-    let [job, failover, replay, restart] = verdicts.all().map(|verdict| if verdict.is_ok() { "yes" } else { "**no**" });
-    let restart = if service.data.is_some() { restart } else { "stores none" };
-    let state = if service.port.is_none() && verdicts.failover.is_ok() { " (UDP)" } else { "" };
-    let cause = verdicts.failure().map(|failure| service.cause.clone().unwrap_or(failure)).unwrap_or_default();
-    let (Service { name, what, .. }, cause) = (service, cause.replace(['\n', '|'], " "));
-    format!("| {name} | {what} | {origin} | {job} | {failover}{state} | {replay} | {restart} | {cause} |\n")
-        .replace("|  |", "| |")
+    let start = format!("| {} | {} | {origin}", service.name, service.what);
+    let Some(failure) = verdicts.failure() else {
+        let udp = if service.port.is_none() { ", UDP" } else { "" };
+        let diskless = if service.data.is_none() { ", diskless" } else { "" };
+        return format!("{start} {PASSES}{udp}{diskless} |\n");
+    };
+    let steps = STEPS.into_iter().zip(verdicts.all());
+    let failed: Vec<&str> = steps.filter_map(|(step, verdict)| verdict.is_err().then_some(step)).collect();
+    let cause = service.cause.clone().unwrap_or(failure).replace(['\n', '|'], " ");
+    format!("{start} | **fails** at {}: {cause} |\n", failed.join(", "))
 }
 
 /// The text before the table, the table, and the text after it.
@@ -44,10 +48,10 @@ pub fn rows() -> BTreeMap<String, String> {
 pub fn update(service: &Service, row: String) {
     let ([before, _, after], mut rows) = (page(), rows());
     rows.insert(service.name.clone(), row);
-    let untried = |service: &Service| format!("| {} | {} | | | | | {UNTRIED}", service.name, service.what);
+    let untried = |service: &Service| format!("| {} | {} | {UNTRIED}", service.name, service.what);
     let row = |service: &Service| rows.remove(&service.name).unwrap_or_else(|| untried(service));
     let rows: Vec<String> = services().iter().map(row).collect();
-    let passed = rows.iter().filter(|row| row.ends_with("| |\n")).count();
+    let passed = rows.iter().filter(|row| row.contains(PASSES)).count();
     let untried = rows.iter().filter(|row| row.ends_with(UNTRIED)).count();
     let rest = if untried == 0 { String::new() } else { format!(" {untried} more were not tried yet.") };
     let table = format!("**{passed} of {} services pass.**{rest}\n\n{HEAD}{}", rows.len() - untried, rows.concat());
