@@ -76,7 +76,7 @@ pub struct StoreArgs {
     site: Option<String>,
     /// Time between two snapshots of a VM whose log this node keeps, in seconds; 0: make none here
     ///
-    /// The node makes them by replaying the log, so it needs KVM. It gets the root image of a Linux program from an
+    /// The node makes them by replaying the log. It gets the root image of a Linux program from an
     /// agent. If there are none, run `lockstep image show FILE` once on this host.
     #[arg(long, value_name = "SECONDS", value_parser = units::seconds, default_value_t = 60)]
     snapshot_every: u64,
