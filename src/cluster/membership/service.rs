@@ -97,7 +97,7 @@ fn exec_daemon() -> anyhow::Result<()> {
 }
 
 fn run_daemon(then: Then) -> anyhow::Result<()> {
-    unit::complete().unwrap_or_else(|error| note!("warning: cannot give the unit time for a shutdown: {error:#}"));
+    unit::complete().unwrap_or_else(|error| note!("warning: cannot update the unit's files: {error:#}"));
     await_data(&Membership::required()?);
     let _shown = local::show_daemon();
     while local::is_being_recovered() {

@@ -14,7 +14,8 @@ const TEXT: &str = include_str!("../../../packaging/systemd/lockstep-cluster.ser
 /// The program that the packaged unit starts.
 const PACKAGED_PROGRAM: &str = "/usr/bin/lockstep";
 /// What a package installs for other programs of the system, each with the directory that shows such a program.
-const COMPANIONS: [(&str, &str, &str); 2] = [
+const COMPANIONS: [(&str, &str, &str); 3] = [
+    ("/etc/systemd", "network/00-lockstep.network", include_str!("../../../packaging/systemd/00-lockstep.network")),
     ("/etc/systemd", "network/70-lockstep.link", include_str!("../../../packaging/systemd/70-lockstep.link")),
     ("/etc/needrestart", "conf.d/lockstep-local.conf", include_str!("../../../packaging/needrestart.conf")),
 ];
@@ -36,6 +37,12 @@ fn write(path: &str, text: &str) -> anyhow::Result<()> {
     let made = Path::new(path).parent().map_or(Ok(()), std::fs::create_dir_all);
     made.and_then(|()| write_durably(path.as_ref(), text.as_bytes(), 0o644))
         .with_context(|| format!("cannot write {path}"))
+}
+
+/// The paths and texts of the [`COMPANIONS`] that this system needs.
+fn companions() -> impl Iterator<Item = (String, &'static str)> {
+    let needed = COMPANIONS.into_iter().filter(|(directory, ..)| Path::new(directory).is_dir());
+    needed.map(|(directory, file, text)| (format!("{directory}/{file}"), text))
 }
 
 /// Whether SELinux's usual policy lets no unit run this program.
@@ -64,9 +71,7 @@ pub fn enable() -> anyhow::Result<()> {
     if !is_packaged {
         let text = TEXT.replace(PACKAGED_PROGRAM, &quoted(program).replace('$', "$$"));
         write(&format!("/etc/systemd/system/{NAME}"), &text)?;
-        for (directory, file, text) in COMPANIONS.into_iter().filter(|(directory, ..)| Path::new(directory).is_dir()) {
-            write(&format!("{directory}/{file}"), text)?;
-        }
+        companions().try_for_each(|(path, text)| write(&path, text))?;
     }
     for (name, value) in INHERITED.into_iter().filter_map(|name| Some((name, std::env::var(name).ok()?))) {
         let path = format!("/etc/systemd/system/{NAME}.d/{name}.conf");
@@ -77,9 +82,13 @@ pub fn enable() -> anyhow::Result<()> {
     systemctl(&["enable", "--now", NAME])
 }
 
-/// Gives the settings for a shutdown to a unit that release 0.5 or earlier has written. No package replaces that one.
+/// Adds what an earlier release has not written with its unit, which no package replaces: companions, and the settings
+/// for a shutdown.
 pub fn complete() -> anyhow::Result<()> {
     let (unit, timeout) = (format!("/etc/systemd/system/{NAME}"), "TimeoutStopSec=");
+    if has_systemd() && Path::new(&unit).exists() {
+        companions().filter(|(path, _)| !Path::new(path).exists()).try_for_each(|(path, text)| write(&path, text))?;
+    }
     let path = format!("{unit}.d/00-shutdown.conf");
     let is_old = std::fs::read_to_string(unit).is_ok_and(|text| !text.contains(timeout));
     if !has_systemd() || !is_old || Path::new(&path).exists() {

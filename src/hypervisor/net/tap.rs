@@ -110,20 +110,21 @@ impl Tap {
             return Err(TapError::Name(named()));
         }
         if_nametoindex(name).map_err(|_| TapError::Absent(named()))?;
-        let tap = Self::attach(name)?;
+        let tap = Self::attach(name, libc::IFF_TAP)?;
         if !is_up(name) {
             tracing::warn!("the TAP device {name} is down and passes no packets: `ip link set {name} up`");
         }
         Ok(tap)
     }
 
-    /// The same, but a missing device is created, and lasts until it is closed.
-    pub(super) fn attach(name: &str) -> Result<Self, TapError> {
+    /// The same, but a missing device is created, and lasts until it is closed. `mode`: `IFF_TAP`, or `IFF_TUN` for
+    /// packets without an Ethernet header.
+    pub(super) fn attach(name: &str, mode: libc::c_int) -> Result<Self, TapError> {
         let named = || name.to_owned();
         let file = OpenOptions::new().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(DEVICE);
         let file = file.map_err(TapError::NoDevice)?;
         let mut request = request_for(name);
-        request.ifr_ifru.ifru_flags = (libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR) as libc::c_short;
+        request.ifr_ifru.ifru_flags = (mode | libc::IFF_NO_PI | libc::IFF_VNET_HDR) as libc::c_short;
         // SAFETY: the file is open. The request is an initialised `ifreq` with a name that ends in a zero byte, and the
         // kernel accesses it only during the call.
         unsafe { ioctl::set_interface(file.as_raw_fd(), &request) }.map_err(|error| match error {

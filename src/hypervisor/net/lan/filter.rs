@@ -44,10 +44,6 @@ impl Frame {
     }
 }
 
-pub fn is_arp(frame: &[u8]) -> bool {
-    matches!(Frame::of(frame), Some(Frame::Arp { .. }))
-}
-
 /// The group in a report of IGMPv2 or MLDv1 as the guest's kernel writes it, and whether it joins.
 fn report(frame: &[u8], is_v4: bool) -> Option<(IpAddr, bool)> {
     let [protocol, kind] = if is_v4 { [23, 38] } else { [20, 62] }.map(|at| frame.get(at).copied());
@@ -94,7 +90,8 @@ impl Filter {
     }
 
     pub fn lets_in(&self, frame: &[u8]) -> bool {
-        match Frame::of(frame) {
+        // The guest's own broadcasts come back if they leave through a macvlan device.
+        match Frame::of(frame).filter(|_| frame[0] & 1 == 0 || frame[6..12] != self.mac) {
             None | Some(Frame::Rarp) => false,
             Some(Frame::Arp { sender, target }) => sender == target || self.address.is_none_or(|own| own == target),
             Some(Frame::Ip { to, .. }) => {

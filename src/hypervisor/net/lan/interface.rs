@@ -37,10 +37,10 @@ fn contains((own, prefix): (Ipv4Addr, u8), ip: Ipv4Addr) -> bool {
     (own.to_bits() ^ ip.to_bits()).leading_zeros() >= prefix.into()
 }
 
-/// The words of each line in one of the kernel's tables.
+/// The words of each line in one of the kernel's tables, including its heading.
 pub(super) fn table(name: &str) -> Vec<Vec<String>> {
     let text = std::fs::read_to_string(Path::new("/proc/thread-self/net").join(name)).unwrap_or_default();
-    text.lines().skip(1).map(|line| line.split_whitespace().map(String::from).collect()).collect()
+    text.lines().map(|line| line.split_whitespace().map(String::from).collect()).collect()
 }
 
 /// The default routes with their interfaces, the preferred one first.
@@ -105,6 +105,13 @@ impl Interface {
         let may = has(Capability::CAP_NET_RAW) && has(Capability::CAP_NET_ADMIN);
         ensure!(may, "an address on the LAN needs root: publish its ports instead");
         Ok(())
+    }
+
+    /// All IPv4 addresses that it has now.
+    pub(super) fn addresses(&self) -> Vec<Ipv4Addr> {
+        let all = getifaddrs().into_iter().flatten();
+        let own = all.filter(|entry| entry.interface_name.split(':').next() == Some(self.name.as_str()));
+        own.filter_map(|entry| Some(address_of(&entry)?.0)).collect()
     }
 
     /// Its subnet's address and prefix length.

@@ -3,7 +3,7 @@
 //! ```text
 //!  the guest ◄─► output gate ◄─► switch ◄─► entries, router, gateway
 //!                                  └─► filter ◄─► packet socket ◄─► the host's interface ◄─► LAN
-//!                                        └──────► TAP device ◄─► this host itself
+//!                                        └──────► TUN device ◄─► this host itself
 //! ```
 //!
 //! A routed address has only a TAP device, which its agent creates.
@@ -11,18 +11,25 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `interface` | finds the host's interface, and says why it will not do |
+//! | `uplink` | the devices on that interface |
 //! | `packet_socket` | sends and receives there, with the guest's Ethernet address |
 //! | `probe` | asks the LAN whether it carries such frames, and whether an address is free |
 //! | `filter` | which frames may pass |
 //! | `flooded` | keeps the segments that reach a backup just before its takeover |
-//! | `host_route` | lets the live host reach its own guest |
+//! | `host_link`, `host_route` | let the live host reach its own guest |
+//! | `macvlan` | lets the guest reach that host's containers |
+//! | `netlink` | configures devices and routes |
 
 mod filter;
 pub(super) mod flooded;
+mod host_link;
 mod host_route;
 mod interface;
+mod macvlan;
+mod netlink;
 mod packet_socket;
 mod probe;
+mod uplink;
 
 use std::fs::File;
 use std::io;
@@ -32,7 +39,6 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::Thread;
 use std::time::Duration;
 
-use anyhow::Context;
 use lockstep_machine::machine::packets::{HEADER, Offloads, Packets};
 use nix::errno::Errno;
 use nix::libc;
@@ -40,7 +46,7 @@ use nix::libc;
 use self::filter::Filter;
 use self::host_route::HostRoute;
 pub use self::interface::{ALTERNATIVES, Interface};
-use self::packet_socket::PacketSocket;
+use self::uplink::Uplink;
 use super::link::{Handle, LinkError, Medium, Sent};
 use super::port::lock;
 use super::tap::Tap;
@@ -48,14 +54,39 @@ use super::tap::Tap;
 /// Time between two looks at the interface and at the host's route.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
 
+enum Devices {
+    OnLan(Box<Uplink>),
+    Routed(Tap),
+}
+
+impl Devices {
+    /// How many files give packets, at most.
+    const SOURCES: usize = 3;
+
+    fn uplink(&self) -> Option<&Uplink> {
+        match self {
+            Devices::OnLan(uplink) => Some(uplink),
+            Devices::Routed(_) => None,
+        }
+    }
+
+    /// Reads a packet for the card `guest`, and returns its length. `None`: this source has none.
+    fn receive(&self, source: usize, buffer: &mut [u8], guest: [u8; 6]) -> Option<usize> {
+        match (self, source) {
+            (Devices::OnLan(uplink), 0) => uplink.socket.receive(buffer),
+            (Devices::OnLan(uplink), 1) => uplink.host.receive(buffer, guest),
+            (Devices::OnLan(uplink), _) => uplink.host.arp.recv(buffer).ok(),
+            (Devices::Routed(tap), 0) => tap.receive(buffer).unwrap_or(None),
+            (Devices::Routed(_), _) => None,
+        }
+    }
+}
+
 /// The devices behind a guest's address.
 pub struct Lan {
     /// `None`: the address comes from DHCP.
     pub(super) fixed: Option<Ipv4Addr>,
-    /// `None`: the address is routed.
-    uplink: Option<(Interface, PacketSocket)>,
-    tap: Tap,
-    tap_name: String,
+    devices: Devices,
     readiness: Arc<File>,
     filter: Mutex<Option<Filter>>,
     maintenance: OnceLock<Thread>,
@@ -78,38 +109,31 @@ fn any_readable<'a>(files: impl Iterator<Item = BorrowedFd<'a>>) -> io::Result<F
 impl Lan {
     /// Attaches to an interface of this host. This needs root.
     pub fn open(fixed: Option<Ipv4Addr>, interface: Interface) -> anyhow::Result<Self> {
-        interface.check_foreign_frames()?;
-        let socket = PacketSocket::open(&interface.name)?;
-        let tap_name = format!("lslan{}", std::process::id());
-        let tap = Tap::attach(&tap_name)?;
-        host_route::set_up(&tap_name, &interface).with_context(|| format!("cannot set up the device {tap_name}"))?;
-        Self::new(fixed, Some((interface, socket)), tap, tap_name)
+        Self::new(fixed, Devices::OnLan(Uplink::open(interface)?.into()))
     }
 
     /// Attaches to the TAP device of a routed address.
     pub fn routed(fixed: Option<Ipv4Addr>, device: &str) -> anyhow::Result<Self> {
-        Self::new(fixed, None, Tap::open(device)?, device.into())
+        Self::new(fixed, Devices::Routed(Tap::open(device)?))
     }
 
-    fn new(
-        fixed: Option<Ipv4Addr>,
-        uplink: Option<(Interface, PacketSocket)>,
-        tap: Tap,
-        tap_name: String,
-    ) -> anyhow::Result<Self> {
+    fn new(fixed: Option<Ipv4Addr>, devices: Devices) -> anyhow::Result<Self> {
+        let (tap, sockets) = match &devices {
+            Devices::OnLan(uplink) => (&uplink.host.device, vec![uplink.socket.as_fd(), uplink.host.arp.as_fd()]),
+            Devices::Routed(tap) => (tap, Vec::new()),
+        };
         // Only lockstep's own kernel has such an address, and it takes all offloads.
         tap.set_offloads(Offloads { guest_csum: true, guest_tso4: true })?;
-        let readiness =
-            any_readable(uplink.iter().map(|(_, socket)| socket.as_fd()).chain([tap.file().as_fd()]))?.into();
+        let readiness = any_readable(sockets.into_iter().chain([tap.file().as_fd()]))?.into();
         let (filter, maintenance) = Default::default();
-        Ok(Lan { fixed, uplink, tap, tap_name, readiness, filter, maintenance })
+        Ok(Lan { fixed, devices, readiness, filter, maintenance })
     }
 
     /// Begins to pass the frames of this guest.
     pub(super) fn adopt(&self, mac: [u8; 6]) -> io::Result<()> {
         let mut filter = lock(&self.filter);
         if filter.as_ref().is_none_or(|filter| filter.mac != mac) {
-            self.uplink.iter().try_for_each(|(_, socket)| socket.listen_as(mac))?;
+            self.devices.uplink().into_iter().try_for_each(|uplink| uplink.socket.listen_as(mac))?;
             *filter = Some(Filter::new(mac, self.fixed));
         }
         Ok(())
@@ -125,11 +149,11 @@ impl Lan {
     pub(super) fn maintain(self: &Arc<Self>, may_send: impl Fn() -> Option<bool> + Send + 'static) -> io::Result<()> {
         let lan = self.clone();
         let maintain = move || {
-            let Some((interface, socket)) = &lan.uplink else { return };
-            let mut route = HostRoute::new(&lan.tap_name, &interface.name);
+            let Some(uplink) = lan.devices.uplink() else { return };
+            let mut route = HostRoute::new(&uplink.host.name, &uplink.interface.name);
             while let Some(may_send) = may_send() {
-                socket.follow_interface();
                 route.lead_to(lan.address().filter(|_| may_send));
+                uplink.maintain();
                 std::thread::park_timeout(MAINTENANCE_INTERVAL);
             }
         };
@@ -152,15 +176,14 @@ impl Lan {
         } else if address != self.address() {
             self.has_changed();
         }
-        match &self.uplink {
-            Some((interface, socket)) if frame[..6] != interface.mac => {
-                // No switch returns a frame to the port from which it came.
-                if filter::is_arp(frame) && frame[0] & 1 != 0 {
-                    _ = self.tap.send(packet);
+        match &self.devices {
+            Devices::OnLan(uplink) => {
+                if uplink.host.queue_arp(frame) {
+                    self.has_changed();
                 }
-                socket.send(packet)
+                uplink.send(packet)
             }
-            Some(_) | None => self.tap.send(packet),
+            Devices::Routed(tap) => tap.send(packet),
         }
     }
 }
@@ -174,17 +197,14 @@ impl Medium for LanLink {
     }
 
     fn receive(&mut self, packets: &mut Packets, most: usize) -> Result<bool, LinkError> {
-        let (LanLink(lan, buffer), mut may_have_more) = (self, [true; 2]);
-        // Both take turns. Dropped frames count too, or a flood of them would keep this thread.
-        for source in (0..most.saturating_sub(packets.len())).map(|turn| turn % 2) {
-            if !packets.has_room(buffer.len()) || may_have_more == [false; 2] {
-                break;
-            }
-            let length = match source {
-                _ if !may_have_more[source] => continue,
-                0 => lan.uplink.as_ref().and_then(|(_, socket)| socket.receive(buffer)),
-                _ => lan.tap.receive(buffer).unwrap_or(None),
-            };
+        let (LanLink(lan, buffer), mut may_have_more) = (self, [true; Devices::SOURCES]);
+        let guest = lock(&lan.filter).as_ref().map(|filter| filter.mac).unwrap_or_default();
+        let mut sources = (0..Devices::SOURCES).cycle();
+        // They take turns. Dropped frames count too, or a flood of them would keep this thread.
+        for _ in packets.len()..most {
+            let next = sources.by_ref().take(Devices::SOURCES).find(|source| may_have_more[*source]);
+            let Some(source) = next.filter(|_| packets.has_room(buffer.len())) else { break };
+            let length = lan.devices.receive(source, buffer, guest);
             may_have_more[source] = length.is_some();
             let packet = &buffer[..length.unwrap_or(0)];
             if packet.get(HEADER..).zip(lock(&lan.filter).as_ref()).is_some_and(|(frame, filter)| filter.lets_in(frame))
@@ -192,7 +212,7 @@ impl Medium for LanLink {
                 packets.push(packet);
             }
         }
-        Ok(may_have_more != [false; 2])
+        Ok(may_have_more.contains(&true))
     }
 
     /// A full queue drops the frame, because lockstep's own networks must not wait for the LAN.

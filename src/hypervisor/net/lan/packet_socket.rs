@@ -9,7 +9,7 @@ use lockstep_machine::machine::packets::HEADER;
 use nix::errno::Errno;
 use nix::libc::{self, BPF_ABS, BPF_B, BPF_H, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, BPF_W, c_int, sock_filter};
 use nix::net::if_::if_nametoindex;
-use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, recv, socket};
+use nix::sys::socket::{AddressFamily, LinkAddr, MsgFlags, SockFlag, SockType, SockaddrLike, recv, sendmsg, socket};
 
 use super::Interface;
 use crate::net::port::lock;
@@ -55,6 +55,15 @@ fn program([a, b, c, d, e, f]: [u8; 6]) -> [sock_filter; 12] {
     ]
 }
 
+fn link_address(index: u32, protocol: u16) -> LinkAddr {
+    let (sll_hatype, sll_pkttype, sll_halen, sll_addr) = Default::default();
+    let (sll_family, sll_protocol, sll_ifindex) = (libc::AF_PACKET as u16, protocol.to_be(), index as c_int);
+    let address =
+        libc::sockaddr_ll { sll_family, sll_protocol, sll_ifindex, sll_hatype, sll_pkttype, sll_halen, sll_addr };
+    // SAFETY: the pointer leads to a whole `sockaddr_ll`, which is copied.
+    unsafe { LinkAddr::from_raw((&raw const address).cast(), None) }.expect("the family is AF_PACKET")
+}
+
 impl PacketSocket {
     /// One that receives nothing yet. Only this step needs privileges.
     pub fn open(interface: &str) -> anyhow::Result<Self> {
@@ -88,20 +97,7 @@ impl PacketSocket {
     }
 
     fn bind(&self, index: u32, mac: [u8; 6]) -> io::Result<()> {
-        let (sll_hatype, sll_pkttype, sll_halen, sll_addr) = Default::default();
-        let (sll_family, sll_protocol) = (libc::AF_PACKET as u16, (libc::ETH_P_ALL as u16).to_be());
-        let address = libc::sockaddr_ll {
-            sll_family,
-            sll_protocol,
-            sll_ifindex: index as c_int,
-            sll_hatype,
-            sll_pkttype,
-            sll_halen,
-            sll_addr,
-        };
-        let length = size_of_val(&address) as u32;
-        // SAFETY: the socket is open, and the kernel only reads the address.
-        Errno::result(unsafe { libc::bind(self.socket.as_raw_fd(), (&raw const address).cast(), length) })?;
+        nix::sys::socket::bind(self.socket.as_raw_fd(), &link_address(index, libc::ETH_P_ALL as u16))?;
         let mr_address = std::array::from_fn(|at| mac.get(at).copied().unwrap_or(0));
         for kind in [PACKET_MR_UNICAST, libc::PACKET_MR_ALLMULTI] {
             let request =
@@ -142,5 +138,12 @@ impl PacketSocket {
     pub fn send(&self, packet: &[u8]) -> io::Result<()> {
         let parts = [&packet[..SHORT_HEADER], &packet[HEADER..]].map(IoSlice::new);
         Ok(nix::sys::uio::writev(&self.socket, &parts).map(drop)?)
+    }
+
+    /// The same through the device with this index, for a socket that is not bound.
+    pub fn send_through(&self, index: u32, packet: &[u8]) -> io::Result<()> {
+        let parts = [&packet[..SHORT_HEADER], &packet[HEADER..]].map(IoSlice::new);
+        let to = link_address(index, u16::from_be_bytes([packet[HEADER + 12], packet[HEADER + 13]]));
+        Ok(sendmsg(self.socket.as_raw_fd(), &parts, &[], MsgFlags::empty(), Some(&to)).map(drop)?)
     }
 }

@@ -11,6 +11,7 @@ use lockstep_machine::os::clock::boot_clock_ns;
 use nix::poll::{PollFd, PollFlags, poll};
 
 use super::interface::{ALTERNATIVES, Interface, address_of, table};
+use super::macvlan::{self, Macvlan};
 use super::packet_socket::PacketSocket;
 use crate::net::announce;
 
@@ -30,10 +31,14 @@ impl Interface {
     fn ask(&self, mac: [u8; 6], targets: &[Ipv4Addr]) -> anyhow::Result<Option<[u8; 6]>> {
         let (socket, mut probes, mut buffer) = (PacketSocket::open(&self.name)?, Packets::new(), [0; 256]);
         socket.listen_as(mac)?;
+        let macvlan = macvlan::has_children(&self.name).then(Macvlan::prepare);
+        // The guest's own link reports a failure.
+        let macvlan = macvlan.filter(|macvlan| macvlan.follow(&self.name).is_ok());
+        let send = |probe: &[u8]| macvlan.as_ref().map_or_else(|| socket.send(probe), |it| it.send(probe, &socket));
         targets.iter().for_each(|target| announce::push_probe(&mut probes, mac, *target));
         for _ in 0..ATTEMPTS {
             // A filter of this host itself makes this fail.
-            probes.iter().for_each(|probe| _ = socket.send(probe));
+            probes.iter().for_each(|probe| _ = send(probe));
             let end_ns = boot_clock_ns() + TIMEOUT.as_nanos() as u64;
             while let left_ms @ 1.. = end_ns.saturating_sub(boot_clock_ns()) / 1_000_000 {
                 _ = poll(&mut [PollFd::new(socket.as_fd(), PollFlags::POLLIN)], left_ms as u16);
