@@ -15,6 +15,7 @@
 //! | `packet_socket` | sends and receives there, with the guest's Ethernet address |
 //! | `probe` | asks the LAN whether it carries such frames, and whether an address is free |
 //! | `filter` | which frames may pass |
+//! | `udp` | splits merged datagrams |
 //! | `flooded` | keeps the segments that reach a backup just before its takeover |
 //! | `host_link`, `host_route` | let the live host reach its own guest |
 //! | `macvlan` | lets the guest reach that host's containers |
@@ -29,6 +30,7 @@ mod macvlan;
 mod netlink;
 mod packet_socket;
 mod probe;
+mod udp;
 mod uplink;
 
 use std::fs::File;
@@ -203,13 +205,13 @@ impl Medium for LanLink {
         // They take turns. Dropped frames count too, or a flood of them would keep this thread.
         for _ in packets.len()..most {
             let next = sources.by_ref().take(Devices::SOURCES).find(|source| may_have_more[*source]);
-            let Some(source) = next.filter(|_| packets.has_room(buffer.len())) else { break };
+            let Some(source) = next.filter(|_| udp::has_room(packets)) else { break };
             let length = lan.devices.receive(source, buffer, guest);
             may_have_more[source] = length.is_some();
             let packet = &buffer[..length.unwrap_or(0)];
             if packet.get(HEADER..).zip(lock(&lan.filter).as_ref()).is_some_and(|(frame, filter)| filter.lets_in(frame))
             {
-                packets.push(packet);
+                udp::push_split(packets, packet);
             }
         }
         Ok(may_have_more.contains(&true))

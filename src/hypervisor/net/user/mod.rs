@@ -40,7 +40,7 @@ mod keep_alive;
 pub mod membership;
 mod names;
 mod outside;
-mod packet;
+pub(super) mod packet;
 mod peer;
 pub mod publish;
 mod relay;

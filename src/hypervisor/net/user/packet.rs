@@ -22,7 +22,7 @@ const SYN: u8 = 2;
 const RST: u8 = 4;
 const ACK: u8 = 16;
 /// The flag of the virtio-net header that spares the guest a check of the checksum.
-const DATA_VALID: u8 = 2;
+pub const DATA_VALID: u8 = 2;
 
 /// An IPv4 packet.
 pub struct Ip<'a> {
@@ -92,7 +92,7 @@ pub fn is_arp(packet: &[u8]) -> bool {
 }
 
 /// The Internet checksum (RFC 1071) of these parts. Only the last may have an odd length.
-fn checksum(parts: &[&[u8]]) -> [u8; 2] {
+pub fn checksum(parts: &[&[u8]]) -> [u8; 2] {
     let word = |pair: &[u8]| u64::from(u16::from_be_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]));
     let mut sum: u64 = parts.iter().flat_map(|part| part.chunks(2)).map(word).sum();
     while sum > 0xffff {
