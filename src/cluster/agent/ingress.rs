@@ -12,13 +12,13 @@ use std::time::Duration;
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_hypervisor::host::exit_report::write_atomically;
 use lockstep_hypervisor::net::user::entry::{Entry, Hosts, Open};
-use lockstep_hypervisor::net::user::publish::Scope;
 use lockstep_machine::os::task;
 use lockstep_transport::timer::Pulse;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::local_system::background_io::Background;
+use crate::local_system::ports::{self, hears_broadcasts};
 use crate::spec::Spec;
 use crate::state::watcher::Following;
 use crate::state::{View, Vm};
@@ -39,8 +39,8 @@ pub fn published(view: &View) -> impl Iterator<Item = (&String, &Vm, &Spec)> {
 struct Published {
     entry: Entry,
     consoles: watch::Sender<Vec<String>>,
-    /// By their `--publish` option.
-    open: BTreeMap<String, Vec<Open>>,
+    /// By their `--publish` option, and by whether they drop broadcasts.
+    open: BTreeMap<(String, bool), Vec<Open>>,
 }
 
 #[derive(Default)]
@@ -63,7 +63,9 @@ impl Ingress {
         let wanted: BTreeMap<_, _> = published(view).map(|(name, vm, spec)| (name, (vm, spec))).collect();
         self.keep_only(|name| wanted.contains_key(name));
         for (name, vm) in &mut self.vms {
-            vm.open.retain(|ports, _| wanted[name].1.publish.contains(ports));
+            let spec = wanted[name].1;
+            let hears = hears_broadcasts(spec.address().as_ref());
+            vm.open.retain(|(ports, drops), _| spec.publish.contains(ports) && *drops == hears);
         }
         // The tasks that are stopped close their sockets, whose ports may be wanted again.
         tokio::task::yield_now().await;
@@ -84,17 +86,18 @@ impl Ingress {
         let Published { entry, consoles, open } = self.vms.entry(name.into()).or_insert(published);
         let now: Vec<String> = vm.sides.iter().map(|replica| replica.control.clone()).collect();
         consoles.send_if_modified(|before| std::mem::replace(before, now) != *before);
-        let mut result = Ok(());
+        let (address, mut result) = (spec.address(), Ok(()));
         for ports in spec.ports() {
-            if let std::collections::btree_map::Entry::Vacant(place) = open.entry(ports.to_string()) {
-                match ports.open(Scope::Everywhere) {
+            let key = (ports.to_string(), hears_broadcasts(address.as_ref()));
+            if let std::collections::btree_map::Entry::Vacant(place) = open.entry(key) {
+                match ports::open(&ports, address.as_ref()) {
                     Ok(listeners) => {
                         listeners.iter().for_each(|listener| note!("`{name}`: {listener}"));
                         place.insert(
                             listeners.into_iter().map(|listener| entry.serve(listener)).collect::<Result<_, _>>()?,
                         );
                     }
-                    Err(error) => result = Err(error.into()),
+                    Err(error) => result = Err(error),
                 }
             }
         }

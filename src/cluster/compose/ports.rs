@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use lockstep_hypervisor::net::user::publish::{Ports, Scope};
+use lockstep_hypervisor::net::user::publish::Ports;
 use tokio::time::{Instant, sleep};
 
 use super::Stack;
+use crate::local_system::ports::open;
+use crate::spec::address::Address;
 
 /// How long a port may stay with a VM that has just ended, and until an agent has tried it again and reported that.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -22,13 +24,18 @@ async fn within_patience(check: impl Fn() -> anyhow::Result<()>) -> anyhow::Resu
 
 impl Stack<'_> {
     /// Before a start: fails if this is the only host, and it cannot open these ports.
-    pub(super) async fn check_ports_are_free(&self, service: &str, ports: Vec<Ports>) -> anyhow::Result<()> {
+    pub(super) async fn check_ports_are_free(
+        &self,
+        service: &str,
+        ports: Vec<Ports>,
+        address: Option<Address>,
+    ) -> anyhow::Result<()> {
         let check = || {
             let view = self.managed.view()?;
             let running = view.vms.values().filter(|vm| !vm.has_ended()).filter_map(|vm| vm.spec.as_ref());
             let ours = Vec::from_iter(running.flat_map(|spec| spec.is.ports()));
             for port in ports.iter().filter(|port| !ours.iter().any(|other| other.collides_with(port))) {
-                port.open(Scope::Everywhere).with_context(|| format!("`{service}` cannot publish {port}"))?;
+                open(port, address.as_ref()).with_context(|| format!("`{service}` cannot publish {port}"))?;
             }
             Ok(())
         };

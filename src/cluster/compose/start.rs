@@ -76,7 +76,8 @@ impl Stack<'_> {
     async fn start_service(&self, vm: &str, service: &str) -> anyhow::Result<()> {
         let turn = self.turn(vm).await;
         self.settle_loss(vm).await?;
-        self.check_ports_are_free(service, self.managed.specified(vm)?.0.is.ports().collect()).await?;
+        let spec = self.managed.specified(vm)?.0.is;
+        self.check_ports_are_free(service, spec.ports().collect(), spec.address()).await?;
         self.life_cycle(vm)?.start(service, turn).await?;
         self.check_ports_are_open(vm).await
     }

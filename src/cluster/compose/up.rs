@@ -350,8 +350,8 @@ impl<'a> Plan<'a> {
     }
 
     async fn check_ports(&self, stack: &Stack<'_>) -> anyhow::Result<()> {
-        let ports = self.services.iter().map(|it| (&it.service.name, it.fixed_ports().collect()));
-        together(ports.map(|(service, ports)| stack.check_ports_are_free(service, ports))).await
+        let ports = self.services.iter().map(|it| (it.service, it.fixed_ports().collect()));
+        together(ports.map(|(it, ports)| stack.check_ports_are_free(&it.name, ports, it.address.clone()))).await
     }
 
     /// Deletes those of the named services, after their VMs.

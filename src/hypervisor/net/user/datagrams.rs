@@ -27,11 +27,18 @@ const WAITING: usize = 16;
 /// A client, and the address of this machine that it has used. It takes answers only from that one.
 type Client = (SocketAddr, IpAddr);
 
-fn receive(socket: &UdpSocket) -> io::Result<(Client, Vec<u8>)> {
+/// Fails for a broadcast or multicast, if the port `is_unicast_only`.
+fn receive(socket: &UdpSocket, is_unicast_only: bool) -> io::Result<(Client, Vec<u8>)> {
     let (mut bytes, mut control) = ([0; 64 << 10], nix::cmsg_space!(in6_pktinfo));
     let mut parts = [IoSliceMut::new(&mut bytes)];
     let message = recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut parts, Some(&mut control), MsgFlags::empty())?;
     let own = message.cmsgs()?.find_map(|control| match control {
+        ControlMessageOwned::Ipv4PacketInfo(info)
+            if is_unicast_only && info.ipi_addr.s_addr != info.ipi_spec_dst.s_addr =>
+        {
+            None
+        }
+        ControlMessageOwned::Ipv6PacketInfo(info) if is_unicast_only && info.ipi6_addr.s6_addr[0] == 0xff => None,
         ControlMessageOwned::Ipv4PacketInfo(info) => Some(IpAddr::from(info.ipi_spec_dst.s_addr.to_ne_bytes())),
         ControlMessageOwned::Ipv6PacketInfo(info) => Some(info.ipi6_addr.s6_addr.into()),
         _ => None,
@@ -61,7 +68,7 @@ fn send(socket: &UdpSocket, (to, own): Client, bytes: &[u8]) -> io::Result<usize
 }
 
 /// Leads the clients of `outside` to a port of the guest, for ever. `peer` returns the stack, if there is one.
-pub async fn serve(outside: UdpSocket, guest_port: u16, peer: impl Fn() -> Option<Arc<Peer>>) {
+pub async fn serve(outside: UdpSocket, guest_port: u16, is_unicast_only: bool, peer: impl Fn() -> Option<Arc<Peer>>) {
     let (outside, mut tasks) = (Arc::new(outside), JoinSet::new());
     // Each client has a number, in the order of their arrival.
     let mut clients: BTreeMap<Client, (u64, mpsc::Sender<Vec<u8>>)> = BTreeMap::new();
@@ -75,7 +82,7 @@ pub async fn serve(outside: UdpSocket, guest_port: u16, peer: impl Fn() -> Optio
                 by_age.remove(&ended).map(|client| clients.remove(&client));
                 continue;
             }
-            received = outside.async_io(Interest::READABLE, || receive(&outside)) => received,
+            received = outside.async_io(Interest::READABLE, || receive(&outside, is_unicast_only)) => received,
         };
         let Ok((client, bytes)) = received else { continue };
         if let Some((_, sender)) = clients.get(&client) {

@@ -78,7 +78,8 @@ impl Entry {
                 task::spawn(accept(TcpListener::from_std(socket)?, port, route, self.connections.clone()))
             }
             Bound::Udp(socket) => {
-                task::spawn(datagrams::serve(UdpSocket::from_std(socket)?, port, move || route.borrow().peer.clone()))
+                let peer = move || route.borrow().peer.clone();
+                task::spawn(datagrams::serve(UdpSocket::from_std(socket)?, port, listener.is_unicast_only, peer))
             }
         };
         Ok(Open(task.abort_handle()))

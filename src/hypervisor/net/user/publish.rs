@@ -66,6 +66,14 @@ pub struct OpenError {
     errno: Errno,
 }
 
+impl OpenError {
+    /// The port, if it was wanted at all addresses, and another program has it at one of them.
+    #[doc(hidden)]
+    pub fn contested_port(&self) -> Option<u16> {
+        (self.errno == Errno::EADDRINUSE && self.address.ip().is_unspecified()).then_some(self.address.port())
+    }
+}
+
 fn range(text: &str) -> Result<RangeInclusive<u16>, PortsError> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     match (first.parse(), last.parse()) {
@@ -137,6 +145,12 @@ impl Ports {
         self.ip
     }
 
+    /// The same, bound to this address.
+    #[doc(hidden)]
+    pub fn at(&self, ip: IpAddr) -> Self {
+        Ports { ip: Some(ip), ..self.clone() }
+    }
+
     /// Each port, with that of the guest. In place of any free port, it has the guest's number.
     #[doc(hidden)]
     pub fn pairs(&self) -> impl Iterator<Item = (Protocol, u16, u16)> {
@@ -202,6 +216,7 @@ pub struct Listener {
     pub(super) socket: Bound,
     address: SocketAddr,
     pub(super) guest_port: u16,
+    pub(super) is_unicast_only: bool,
 }
 
 #[derive(Debug)]
@@ -220,7 +235,13 @@ impl Listener {
             Bound::Udp(socket) => socket.local_addr(),
         };
         let address = bound.map_err(|error: io::Error| failed(Errno::from_raw(error.raw_os_error().unwrap_or(0))))?;
-        Ok(Listener { socket, address, guest_port })
+        Ok(Listener { socket, address, guest_port, is_unicast_only: false })
+    }
+
+    /// Has it drop broadcasts and multicasts.
+    #[doc(hidden)]
+    pub fn take_only_unicast(&mut self) {
+        self.is_unicast_only = true;
     }
 }
 

@@ -6,12 +6,14 @@ use std::sync::Arc;
 use anyhow::Context;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::launch_settings::{Disk, Launch};
+use lockstep_cluster::local_system::ports;
+use lockstep_cluster::spec::address::Address;
 use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::disk::port::DiskPort;
 use lockstep_hypervisor::disk::spec::DiskSpec;
 use lockstep_hypervisor::net::port::Port;
 use lockstep_hypervisor::net::spec::NetSpec;
-use lockstep_hypervisor::net::user::publish::{Ports, Scope};
+use lockstep_hypervisor::net::user::publish::Ports;
 use lockstep_hypervisor::process::raise_descriptor_limit;
 
 use crate::cli::args::own_cluster::volume_arbiter;
@@ -34,11 +36,16 @@ pub fn open_disk(
 }
 
 /// Opens the link of a network card, the published ports, and the capture `pcap` if it is requested.
-pub fn open_link(net: &NetSpec, published: &[Ports], pcap: Option<&Path>) -> anyhow::Result<Arc<Port>> {
+pub fn open_link(
+    net: &NetSpec,
+    published: &[Ports],
+    address: Option<&Address>,
+    pcap: Option<&Path>,
+) -> anyhow::Result<Arc<Port>> {
     raise_descriptor_limit();
     let mut listeners = Vec::new();
     for ports in published {
-        let open = ports.open(Scope::Everywhere)?;
+        let open = ports::open(ports, address)?;
         open.iter().filter(|_| !ports.is_fixed()).for_each(|listener| note!("{listener}"));
         listeners.extend(open);
     }
@@ -53,7 +60,7 @@ pub fn open_link(net: &NetSpec, published: &[Ports], pcap: Option<&Path>) -> any
 /// The same for the card of a launch, whose guest has its Ethernet address already.
 pub fn open_port(launch: &Launch, pcap: Option<&Path>) -> anyhow::Result<Option<Arc<Port>>> {
     let Some(net) = launch.net()? else { return Ok(None) };
-    let port = open_link(&net, &launch.ports, pcap)?;
+    let port = open_link(&net, &launch.ports, launch.options.vm.address.as_ref(), pcap)?;
     launch.open_lan()?.into_iter().for_each(|lan| port.attach(lan));
     Ok(Some(port))
 }

@@ -81,7 +81,7 @@ impl PublishArgs {
     }
 
     pub fn plug_in(&self, net: &Option<NetSpec>, pcap: &Option<PathBuf>) -> anyhow::Result<Option<Arc<Port>>> {
-        self.network(net).map(|net| devices::open_link(&net, &self.publish, pcap.as_deref())).transpose()
+        self.network(net).map(|net| devices::open_link(&net, &self.publish, None, pcap.as_deref())).transpose()
     }
 }
 
