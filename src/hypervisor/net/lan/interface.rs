@@ -58,6 +58,24 @@ fn is_wireless(name: &str) -> bool {
     Path::new("/sys/class/net").join(name).join("phy80211").exists()
 }
 
+/// What to do about a parent that does not exist. `found`: the interface that would be used without it.
+fn absent(name: &str, found: Option<&str>, exists: impl Fn(&str) -> bool) -> String {
+    let is_vlan = |(card, id): &(&str, &str)| !card.is_empty() && matches!(id.parse::<u16>(), Ok(1..=4094));
+    let advice = match (name.rsplit_once('.').filter(is_vlan), found) {
+        (Some((card, id)), _) => format!(
+            "unlike Docker, lockstep creates no VLAN. Add it to each host's network configuration, or until the next \
+             boot run `ip link add link {} name {name} up type vlan id {id}`",
+            if exists(card) { card } else { "CARD" }
+        ),
+        (None, Some(found)) if found != name => format!(
+            "without a parent, each host finds its own, here {found}. In Compose, write `x-lockstep.address` and \
+             `ports` in place of the macvlan network"
+        ),
+        (None, _) => ALTERNATIVES.into(),
+    };
+    format!("there is no Ethernet interface {name}: {advice}")
+}
+
 impl Interface {
     /// The one named `parent`, or else that in the subnet of `ip`, or else that of the default route.
     pub fn find(ip: Option<Ipv4Addr>, parent: Option<&str>) -> anyhow::Result<Self> {
@@ -83,7 +101,7 @@ impl Interface {
             Some(ip) => format!("no interface is in the subnet of {ip}: name one (parent=NAME), or {ALTERNATIVES}"),
             None => "no default route shows the interface to the LAN: name it (dhcp,parent=NAME)".into(),
         })?;
-        let (link, _) = link(name).with_context(|| format!("there is no Ethernet interface {name}: {ALTERNATIVES}"))?;
+        let (link, _) = link(name).with_context(|| absent(name, best, is_ethernet))?;
         ensure!(is_ethernet(name), "{name} is no Ethernet interface: {ALTERNATIVES}");
         ensure!(!is_wireless(name), "{name} is Wi-Fi, which carries only the host's own MAC address: {ALTERNATIVES}");
         ensure!(has_carrier(name), "{name} has no link");
