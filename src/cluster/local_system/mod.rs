@@ -8,12 +8,15 @@
 //! | [`report`] | what only a host can observe: whether its disks work, and why its processes end |
 //! | [`reporter`] | makes that report for an agent |
 //! | `memory` | how much memory guests can get |
+//! | `options_file` | reads an administrator's TOML |
 //! | `ports` | opens a VM's published ports |
 //! | `shutdown` | whether the host shuts down, and which process then waits for which |
 
 pub mod background_io;
 #[doc(hidden)]
 pub mod memory;
+#[doc(hidden)]
+pub mod options_file;
 #[doc(hidden)]
 pub mod ports;
 pub mod process;

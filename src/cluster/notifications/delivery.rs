@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use nix::sys::signal::{Signal, killpg};
@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use ureq::http::Request;
 
 use super::message::{Message, Post};
+use crate::local_system::options_file;
 use crate::membership::NOTIFY_OPTIONS;
 use crate::records::notifications::{SecretUrl, Settings};
 
@@ -35,8 +36,7 @@ fn own_command() -> anyhow::Result<Option<String>> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         text => text?,
     };
-    // The whole error quotes the line, which may have a password.
-    let Options { command } = toml::from_str(&text).map_err(|error| anyhow!("{}", error.message()))?;
+    let Options { command } = options_file::parse(&text)?;
     ensure!(command.as_ref().is_none_or(|command| !command.trim().is_empty()), "its command is empty");
     Ok(command)
 }

@@ -51,6 +51,9 @@ fn parse(text: &str) -> anyhow::Result<Variables> {
     for (number, line) in lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
         let pair = line.strip_prefix("export ").unwrap_or(line).trim_start().split_once('=');
         let Some((name, value)) = pair.filter(|(name, _)| *name == LOCATION || is_supported(name)) else {
+            if line.split('=').next().is_some_and(|name| name.contains('\u{a0}')) {
+                bail!("line {number}: replace the no-break space (U+00A0) with a space");
+            }
             bail!("line {number} sets no supported variable, such as {PASSWORD} or AWS_ACCESS_KEY_ID");
         };
         let special = match value.chars().next() {

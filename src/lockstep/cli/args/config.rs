@@ -3,8 +3,9 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, bail, ensure};
 use clap::parser::ValueSource;
+use lockstep_cluster::local_system::options_file;
 use lockstep_hypervisor::files;
 use toml::{Table, Value};
 
@@ -45,13 +46,7 @@ pub fn expand(command: &clap::Command, mut arguments: Vec<OsString>) -> anyhow::
 
 fn read(file: &Path) -> anyhow::Result<Table> {
     let text = String::from_utf8(files::read(file, MAX_BYTES)?).context("it is no text");
-    // The library's message has several lines, and quotes the file, which may hold a password.
-    let table = text.and_then(|text| {
-        text.parse::<Table>().map_err(|error| {
-            let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-            anyhow!("it is no TOML: line {}: {}", 1 + before.matches('\n').count(), error.message())
-        })
-    });
+    let table = text.and_then(|text| options_file::parse(&text).context("it is no TOML"));
     table.with_context(|| file.display().to_string())
 }
 
