@@ -1,7 +1,7 @@
 //! Gives a guest its own address on this host.
 
 use anyhow::{Context, ensure};
-use lockstep_hypervisor::net::lan::{Interface, Lan};
+use lockstep_hypervisor::net::lan::{Given, Interface, Lan};
 use lockstep_hypervisor::net::spec::NetSpec;
 use lockstep_hypervisor::net::tap;
 use lockstep_transport::roster;
@@ -58,11 +58,13 @@ fn complete(address: &mut Address) -> anyhow::Result<u16> {
 impl Launch {
     /// Opens the devices for its address, if it has one.
     pub fn open_lan(&self) -> anyhow::Result<Option<Lan>> {
-        let open = |address: &Address| match address.is_routed {
-            true => Lan::routed(address.ip, device(address)?),
-            false => Lan::open(address.ip, Interface::find(address.ip, address.parent.as_deref())?),
+        let Some(address) = &self.options.vm.address else { return Ok(None) };
+        let mut lan = match address.is_routed {
+            true => Lan::routed(address.ip, device(address)?)?,
+            false => Lan::open(address.ip, Interface::find(address.ip, address.parent.as_deref())?)?,
         };
-        self.options.vm.address.as_ref().map(open).transpose()
+        lan.given = Given { prefix: address.prefix, gateway: address.gateway, mac: address.mac };
+        Ok(Some(lan))
     }
 
     /// Fails if a guest that goes on from a snapshot could take its address from the original.

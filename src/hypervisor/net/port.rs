@@ -182,6 +182,7 @@ impl Port {
             if fixed != lan.fixed {
                 return Err(NetError::NeedsLink);
             }
+            lan.given.compare(&boot.command_line, card.mac);
             let failure = |source| LinkError::Tap(TapError::Setup { name: "of --address".into(), source });
             lan.adopt(card.mac).map_err(failure)?;
         }

@@ -105,6 +105,9 @@ impl PrimaryArgs {
         if self.any_cpu && log.is_some_and(|log| log.release_on == ReleaseOn::Quorum) {
             bail!("--any-cpu excludes --release-on quorum, which ignores the backup");
         }
+        if let Some(what) = self.release.given().filter(|what| log.is_none() && *what != ReleaseOn::Backup) {
+            note!("warning: --release-on {what} has no effect without --log-quorum: outputs wait only for the backup");
+        }
         let protection = Protection { method: self.protect, log, ..self.times.protection() };
         Ok(Launch { protection: Some(protection), ..self.machine.launch()? })
     }

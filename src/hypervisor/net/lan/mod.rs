@@ -19,10 +19,12 @@
 //! | `flooded` | keeps the segments that reach a backup just before its takeover |
 //! | `host_link`, `host_route` | let the live host reach its own guest |
 //! | `macvlan` | lets the guest reach that host's containers |
+//! | `given` | names settings that come too late for a running guest |
 //! | `netlink` | configures devices and routes |
 
 mod filter;
 pub(super) mod flooded;
+mod given;
 mod host_link;
 mod host_route;
 mod interface;
@@ -46,6 +48,7 @@ use nix::errno::Errno;
 use nix::libc;
 
 use self::filter::Filter;
+pub use self::given::Given;
 use self::host_route::HostRoute;
 pub use self::interface::{ALTERNATIVES, Interface};
 use self::uplink::Uplink;
@@ -88,6 +91,8 @@ impl Devices {
 pub struct Lan {
     /// `None`: the address comes from DHCP.
     pub(super) fixed: Option<Ipv4Addr>,
+    /// The other settings of its `--address`.
+    pub given: Given,
     devices: Devices,
     readiness: Arc<File>,
     filter: Mutex<Option<Filter>>,
@@ -128,7 +133,7 @@ impl Lan {
         tap.set_offloads(Offloads { guest_csum: true, guest_tso4: true })?;
         let readiness = any_readable(sockets.into_iter().chain([tap.file().as_fd()]))?.into();
         let (filter, maintenance) = Default::default();
-        Ok(Lan { fixed, devices, readiness, filter, maintenance })
+        Ok(Lan { fixed, given: Given::default(), devices, readiness, filter, maintenance })
     }
 
     /// Begins to pass the frames of this guest.
