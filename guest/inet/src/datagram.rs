@@ -327,6 +327,9 @@ impl Stack {
         };
         let ports = [udp.src_port(), udp.dst_port()];
         let (from, to) = (Endpoint { ip: header.from, port: ports[0] }, Endpoint { ip: header.to, port: ports[1] });
+        if arrival.to_many && !self.ip.is_own(from.ip) {
+            self.mute_if_unused(to.port);
+        }
         let target = self.translate_incoming(Protocol::Udp, to, from);
         let (is_open, to) = (target.is_some(), target.unwrap_or(to));
         let ports = [from.port, to.port];

@@ -3,6 +3,8 @@
 //! Programs see only the address on the LAN, so they announce no other. Packets to lockstep's networks use an *inner*
 //! address, which is an alias of it. The host lets no packet from the LAN claim an address of those networks.
 
+pub mod muting;
+
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -48,6 +50,7 @@ pub(crate) struct Lan {
     flows: BTreeMap<FlowKey, (u16, u64)>,
     /// When the next announcement is due, and the wait after it.
     announcement: (u64, u64),
+    muted: muting::Muted,
 }
 
 impl Lan {
@@ -121,7 +124,8 @@ impl Ip {
 impl Stack {
     /// Puts the card on a LAN, before it has an address.
     pub fn join_lan(&mut self, settings: Settings) {
-        self.ip.lan = Some(Lan { settings, flows: BTreeMap::new(), announcement: (0, ANNOUNCE_NS[0]) });
+        let (flows, muted) = Default::default();
+        self.ip.lan = Some(Lan { settings, flows, muted, announcement: (0, ANNOUNCE_NS[0]) });
     }
 
     /// What it was given for that.

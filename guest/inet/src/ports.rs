@@ -102,7 +102,9 @@ impl Stack {
     pub(crate) fn enter_port(&mut self, id: Id, port: u16) {
         let socket = &mut self.sockets[id];
         (socket.local.port, socket.bound) = (port, true);
-        self.ports.0.entry((socket.protocol, port)).or_default().push(id);
+        let protocol = socket.protocol;
+        self.ports.0.entry((protocol, port)).or_default().push(id);
+        self.unmute(protocol, port);
     }
 
     pub(crate) fn leave_port(&mut self, id: Id) {

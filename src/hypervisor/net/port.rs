@@ -288,7 +288,7 @@ impl Port {
             state.held.gate.go_live(protection);
         }
         self.switch.set_live(true);
-        self.lan.get().inspect(|lan| lan.has_changed());
+        self.lan.get().inspect(|lan| lan.go_live());
         wire.deliver_flooded(self);
         wire.begin_to_announce(self);
         self.send(&mut wire);

@@ -107,7 +107,7 @@ impl Ip {
     }
 
     /// Sends a frame whose payload is `parts`.
-    pub(super) fn send_frame(&mut self, to: [u8; 6], ethertype: u16, parts: &[&[u8]]) {
+    pub(crate) fn send_frame(&mut self, to: [u8; 6], ethertype: u16, parts: &[&[u8]]) {
         let mut bytes = self.ethernet(to, ethertype).to_vec();
         parts.iter().for_each(|part| bytes.extend_from_slice(part));
         self.outbox.push(Frame { bytes, offload: Offload::None });

@@ -15,6 +15,7 @@
 //! | `packet_socket` | sends and receives there, with the guest's Ethernet address |
 //! | `probe` | asks the LAN whether it carries such frames, and whether an address is free |
 //! | `filter` | which frames may pass |
+//! | `muted` | which broadcasts the guest does not want |
 //! | `udp` | splits merged datagrams |
 //! | `flooded` | keeps the segments that reach a backup just before its takeover |
 //! | `host_link`, `host_route` | let the live host reach its own guest |
@@ -29,6 +30,7 @@ mod host_link;
 mod host_route;
 mod interface;
 mod macvlan;
+mod muted;
 mod netlink;
 mod packet_socket;
 mod probe;
@@ -43,7 +45,9 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::Thread;
 use std::time::Duration;
 
+use lockstep_inet::lan::muting::Request;
 use lockstep_machine::machine::packets::{HEADER, Offloads, Packets};
+use lockstep_machine::os::clock::boot_clock_ns;
 use nix::errno::Errno;
 use nix::libc;
 
@@ -51,6 +55,7 @@ use self::filter::Filter;
 pub use self::given::Given;
 use self::host_route::HostRoute;
 pub use self::interface::{ALTERNATIVES, Interface};
+use self::muted::Muted;
 use self::uplink::Uplink;
 use super::link::{Handle, LinkError, Medium, Sent};
 use super::port::lock;
@@ -96,6 +101,7 @@ pub struct Lan {
     devices: Devices,
     readiness: Arc<File>,
     filter: Mutex<Option<Filter>>,
+    muted: Mutex<Muted>,
     maintenance: OnceLock<Thread>,
 }
 
@@ -132,8 +138,8 @@ impl Lan {
         // Only lockstep's own kernel has such an address, and it takes all offloads.
         tap.set_offloads(Offloads { guest_csum: true, guest_tso4: true })?;
         let readiness = any_readable(sockets.into_iter().chain([tap.file().as_fd()]))?.into();
-        let (filter, maintenance) = Default::default();
-        Ok(Lan { fixed, given: Given::default(), devices, readiness, filter, maintenance })
+        let (filter, muted, maintenance) = Default::default();
+        Ok(Lan { fixed, given: Given::default(), devices, readiness, filter, muted, maintenance })
     }
 
     /// Begins to pass the frames of this guest.
@@ -170,6 +176,12 @@ impl Lan {
         Ok(())
     }
 
+    /// This host runs the guest now, which may have opened ports since it last did.
+    pub(super) fn go_live(&self) {
+        *lock(&self.muted) = Muted::default();
+        self.has_changed();
+    }
+
     /// Has that thread look at once.
     pub(super) fn has_changed(&self) {
         self.maintenance.get().into_iter().for_each(Thread::unpark);
@@ -177,6 +189,10 @@ impl Lan {
 
     fn send(&self, packet: &[u8]) -> io::Result<()> {
         let frame = &packet[HEADER..];
+        if let Some(request) = Request::parse(frame) {
+            lock(&self.muted).apply(request, boot_clock_ns());
+            return Ok(());
+        }
         let address = self.address();
         if !lock(&self.filter).as_mut().is_some_and(|filter| filter.lets_out(frame)) {
             return Err(io::ErrorKind::PermissionDenied.into());
@@ -206,7 +222,7 @@ impl Medium for LanLink {
     fn receive(&mut self, packets: &mut Packets, most: usize) -> Result<bool, LinkError> {
         let (LanLink(lan, buffer), mut may_have_more) = (self, [true; Devices::SOURCES]);
         let guest = lock(&lan.filter).as_ref().map(|filter| filter.mac).unwrap_or_default();
-        let mut sources = (0..Devices::SOURCES).cycle();
+        let (mut sources, now_ns) = ((0..Devices::SOURCES).cycle(), boot_clock_ns());
         // They take turns. Dropped frames count too, or a flood of them would keep this thread.
         for _ in packets.len()..most {
             let next = sources.by_ref().take(Devices::SOURCES).find(|source| may_have_more[*source]);
@@ -215,6 +231,7 @@ impl Medium for LanLink {
             may_have_more[source] = length.is_some();
             let packet = &buffer[..length.unwrap_or(0)];
             if packet.get(HEADER..).zip(lock(&lan.filter).as_ref()).is_some_and(|(frame, filter)| filter.lets_in(frame))
+                && !lock(&lan.muted).drops(packet, now_ns)
             {
                 udp::push_split(packets, packet);
             }
