@@ -1,11 +1,12 @@
 //! Tests addresses on the LAN, and a guest's ways to its devices, with one host. `commands/home` tests failovers.
 
-use std::io::{BufRead, BufReader, ErrorKind, Read};
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::process::Command;
 
 use lockstep::testbed::process::{self, Process};
 use lockstep::testbed::site::Site;
+use nix::sys::socket::{setsockopt, sockopt};
 use support::offline::go_offline;
 use support::{PATIENCE, eventually};
 
@@ -44,6 +45,26 @@ print('waiting', file=sys.stderr)
 device.recv(1)
 ";
 
+/// Answers each line from the device with its value. `sizes` gives those of the datagrams before one of a single byte.
+const EVALUATES: &str = "
+from socket import *
+servers = {}
+def listen(port):
+    servers[port] = socket(AF_INET6, SOCK_DGRAM)
+    servers[port].bind(('', port))
+def sizes(port):
+    return list(iter(lambda: len(servers[port].recv(9999)), 1))
+def frames():
+    return open('/proc/net/dev').read().split('eth0:')[1].split()[1]
+def echo(host):
+    peer = create_connection((host, 7))
+    peer.sendall(peer.makefile('rb').read())
+    peer.close()
+device = create_connection(('10.9.0.1', 7))
+for line in device.makefile():
+    device.send(f'{eval(line)}\\n'.encode())
+";
+
 /// A switch with this thread's network as the host 10.9.0.11, and a device at 10.9.0.1 and fe80::1.
 struct Lan(Site);
 
@@ -68,6 +89,29 @@ impl Lan {
     fn device<T: Send>(&self, what: impl FnOnce() -> T + Send) -> T {
         self.0.client().within(what).unwrap()
     }
+
+    /// A guest that [`EVALUATES`], and the function that asks it.
+    fn evaluator(&self, options: &str) -> (Process, impl Fn(&str) -> String + Sync + use<>) {
+        let listener = self.device(|| TcpListener::bind("10.9.0.1:7")).unwrap();
+        let (guest, stream) = (python(options, EVALUATES), accept(&listener));
+        (guest, move |line: &str| {
+            writeln!(&stream, "{line}").unwrap();
+            BufReader::new(&stream).lines().next().expect(line).expect(line)
+        })
+    }
+}
+
+fn accept(listener: &TcpListener) -> TcpStream {
+    listener.set_nonblocking(true).unwrap();
+    let stream = eventually("the guest connects", || listener.accept().ok()).0;
+    stream.set_read_timeout(Some(PATIENCE)).and(stream.set_write_timeout(Some(PATIENCE))).unwrap();
+    stream
+}
+
+fn shell(script: &str) -> String {
+    let output = Command::new("sh").args(["-ec", script]).output().unwrap();
+    assert!(output.status.success(), "{script}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
 }
 
 fn python(options: &str, script: &str) -> Process {
@@ -122,15 +166,120 @@ fn only_the_published_ports_are_open_at_an_address() {
         Process::lockstep("other", None, words.split(' ')).unwrap().output().unwrap()
     };
     assert_eq!(busybox("10.9.0.51", "nc 10.9.0.50 8080").stdout, b"80 10.9.0.51");
+    let _resolver = UdpSocket::bind("127.0.0.53:53").unwrap();
     for (address, why) in [
         ("10.9.0.1", "is in use by"),
         ("10.9.0.11", "is in use by this host"),
         ("10.9.0.50", "is in use by 02:00:00:00:00:50"),
         ("10.8.0.50", "no interface is in the subnet"),
         ("dhcp,parent=lo", "no Ethernet interface"),
+        ("dhcp,parent=enp1s0", "here eth0. In Compose, write `x-lockstep.address`"),
+        ("dhcp,parent=eth0.20", "`ip link add link eth0 name eth0.20 up type vlan id 20`"),
+        ("10.9.0.52 -p 53:53/udp", "systemd-resolved; write 10.9.0.52:53:53/udp"),
     ] {
         failed(busybox(address, "true"), why);
     }
+}
+
+#[test]
+fn each_datagram_arrives_once_and_unwanted_broadcasts_stay_out() {
+    let lan = Lan::new();
+    let (_guest, ask) = lan.evaluator("--address 10.9.0.50,mac=02:00:00:00:00:50 -p 443:443/udp");
+    let (socket, index) =
+        lan.device(|| (UdpSocket::bind("[::]:9").unwrap(), nix::net::if_::if_nametoindex("guests").unwrap()));
+    socket.set_broadcast(true).and(socket.set_read_timeout(Some(PATIENCE))).unwrap();
+    let send = |size: usize, to: &str| _ = socket.send_to(&vec![0; size], to).unwrap();
+    ask("listen(443)");
+    for to in ["10.9.0.255:443", "224.0.0.1:443", &format!("[ff02::1%{index}]:443")] {
+        lan.device(|| UdpSocket::bind(if to.starts_with('[') { "[::]:0" } else { "10.9.0.1:0" }))
+            .and_then(|socket| socket.set_broadcast(true).and(socket.send_to(&[0; 20], to)))
+            .unwrap();
+    }
+    // It takes the way of a second copy: through the host's port.
+    send(1, "10.9.0.11:443");
+    assert_eq!(ask("sizes(443)"), "[20, 20, 20]");
+
+    setsockopt(&socket, sockopt::UdpGsoSegment, &1200).unwrap();
+    for to in ["10.9.0.50:443", &format!("[fe80::ff:fe00:50%{index}]:443")] {
+        [2500, 1].into_iter().for_each(|size| send(size, to));
+        assert_eq!(ask("sizes(443)"), "[1200, 1200, 100]", "{to}");
+    }
+
+    send(20, "10.9.0.255:6666");
+    let frames = || ask("frames()").parse::<u32>().unwrap();
+    let before = frames();
+    (0..200).for_each(|_| send(20, "10.9.0.255:6666"));
+    assert!(frames() < before + 50);
+    ask("listen(6666), servers[6666].sendto(b'?', ('::ffff:10.9.0.1', 9))");
+    socket.recv(&mut [0]).unwrap();
+    send(30, "10.9.0.255:6666");
+    send(1, "10.9.0.50:6666");
+    assert_eq!(ask("sizes(6666)"), "[30]");
+}
+
+#[test]
+fn a_guest_shares_the_card_with_networkd_and_a_macvlan_container() {
+    let (lan, container) = (Lan::new(), Site::new(0, 0).unwrap());
+    let (_guest, ask) = lan.evaluator("--address 10.9.0.50");
+    // Without containers, the card stays free for other uses.
+    shell("ip link add br0 type bridge; ip link set eth0 master br0; ip link delete br0");
+    let mut networkd = Command::new("unshare");
+    networkd.args([
+        "--mount",
+        "sh",
+        "-ec",
+        "mount -t sysfs -o ro sysfs /sys; mount -t tmpfs tmpfs /run
+        mount -t tmpfs tmpfs /etc/systemd; mkdir /run/systemd /etc/systemd/network; cd /etc/systemd/network
+        printf '[Match]\nType=ether\n[Network]\nAddress=10.9.0.11/24\nAddress=10.9.0.12/24\n' >10-all.network
+        exec /lib/systemd/systemd-networkd",
+    ]);
+    let _networkd = Process::start("networkd", networkd, None).unwrap();
+    let holders = || shell("ip -brief address show to 10.9.0.12");
+    eventually("networkd configures the card", || holders().contains("eth0").then_some(()));
+
+    let container = container.client();
+    shell(&format!(
+        "ip -n {container} address flush dev guests; ip link add mv0 link eth0 netns {container} type macvlan mode bridge
+         ip -n {container} address add 10.9.0.60/24 dev mv0; ip -n {container} link set mv0 up"
+    ));
+    let taken = Process::lockstep("other", None, "run --address 10.9.0.60 -- busybox true".split(' '));
+    failed(taken.unwrap().output().unwrap(), "is in use by");
+    let listen = || TcpListener::bind("0.0.0.0:7").unwrap();
+    for (peer, listener) in
+        [("10.9.0.60", container.within(listen).unwrap()), ("10.9.0.12", listen()), ("10.9.0.1", lan.device(listen))]
+    {
+        std::thread::scope(|scope| {
+            scope.spawn(|| ask(&format!("echo('{peer}')")));
+            let (mut stream, mut echo) = (accept(&listener), Vec::new());
+            let bytes = Vec::from_iter((0..100_000u32).flat_map(u32::to_le_bytes));
+            stream.write_all(&bytes).and(stream.shutdown(std::net::Shutdown::Write)).unwrap();
+            stream.read_to_end(&mut echo).unwrap();
+            assert!(echo == bytes, "{peer}");
+        });
+    }
+    assert_eq!(holders().lines().count(), 1, "{}", holders());
+}
+
+#[test]
+fn settings_of_a_pair_that_have_no_effect_are_named() {
+    let (_lan, directory) = (Lan::new(), tempfile::tempdir().unwrap());
+    let start = |role: &str, rest: &str| {
+        let words = format!(
+            "{role} --name vm --host {role} --control 127.0.0.1:0 --arbiter {} {rest}",
+            directory.path().display()
+        );
+        Process::lockstep(role, None, words.split(' ')).unwrap()
+    };
+    let primary = start("primary", "--memory 272 --release-on quorum --address 10.9.0.50 -- busybox sleep 600");
+    let backup = start("backup", "--address 10.9.0.50/24,gw=10.9.0.2,mac=02:00:00:00:00:50");
+    for (side, text) in [
+        (&primary, "--release-on quorum has no effect without --log-quorum"),
+        (&backup, "gw=10.9.0.2 in --address has no effect: the guest was booted with gw=10.9.0.1"),
+        (&backup, "mac=02:00:00:00:00:50 in --address has no effect"),
+    ] {
+        side.hears(text, |line| line.contains(text).then_some(())).unwrap();
+    }
+    assert!(!backup.said().concat().contains("/24 in --address"));
 }
 
 #[test]
@@ -188,10 +337,9 @@ fn keep_alive_through_the_gateway_finds_a_dead_peer() {
     let lan = Lan::new();
     let listener = lan.device(|| TcpListener::bind("10.9.0.1:7")).unwrap();
     let guest = python("--net user", KEEPS_ALIVE);
-    listener.set_nonblocking(true).unwrap();
-    let connection = eventually("the guest connects", || listener.accept().ok()).0;
+    let connection = accept(&listener);
     assert_eq!(BufReader::new(&connection).lines().next().unwrap().unwrap(), "alive");
-    std::io::Write::write_all(&mut &connection, b".").unwrap();
+    (&connection).write_all(b".").unwrap();
     guest.hears("waiting", |line| (line == "waiting").then_some(())).unwrap();
     process::run(&format!("ip -n {} link set client down", lan.0.switch())).unwrap();
     failed(guest.output().unwrap(), "TimeoutError");
