@@ -1,5 +1,5 @@
-//! Follows `docs/guide/lan.md` on one switch. The computer `you` is the DHCP server, the clients, and a device to which
-//! the broker connects.
+//! Follows `docs/guide/lan.md` on one switch, with networkd on the hosts. The computer `you` is the DHCP server, a Thread
+//! border router, the clients, and a device to which the broker connects.
 
 use std::net::UdpSocket;
 use std::process::Command;
@@ -15,15 +15,17 @@ use crate::compose::{compiled, has_healed, vms};
 use crate::manual::Page;
 
 const LEASE: &str = "10.0.0.77";
+/// A server behind the main router, and one behind the border router.
+const BEYOND: [&str; 2] = ["2001:db8:9::9", "fd00:2::9"];
 const BROKER: &str = "listener 1883\nallow_anonymous true\n";
 const BRIDGE: &str = "connection device\naddress 10.0.0.4:1884\ntopic count out\n";
 
-/// Answers in the group of mDNS, and takes Home Assistant's place in CI.
+/// Answers in the group of mDNS, and takes Home Assistant's place in CI. Like that, it needs its address when it starts.
 const RESPONDER: &str = r#"
 #include <arpa/inet.h>
 int main(void) {
     struct sockaddr_in peer = {AF_INET, htons(5353)};
-    struct ip_mreq group = {{inet_addr("224.0.0.251")}};
+    struct ip_mreq group = {{inet_addr("224.0.0.251")}, {inet_addr("10.0.0.77")}};
     int own = socket(AF_INET, SOCK_DGRAM, 0);
     if (bind(own, (void *)&peer, sizeof peer) || setsockopt(own, 0, IP_ADD_MEMBERSHIP, &group, sizeof group)) return 1;
     for (char byte; recvfrom(own, &byte, 1, 0, (void *)&peer, &(socklen_t){sizeof peer}) > 0;)
@@ -46,9 +48,45 @@ impl Home {
         home.write("mosquitto.conf", &[BROKER, BRIDGE].concat());
         home.write("device.conf", &BROKER.replace("1883", "1884"));
         home.start("device", "mosquitto -c device.conf");
-        let options = "--no-daemon --conf-file=/dev/null --port=0 --leasefile-ro --no-ping";
-        home.start("dhcp", &format!("dnsmasq {options} --dhcp-range={LEASE},{LEASE},2m"));
+        for host in HOSTS {
+            let install = "cat >/etc/networkd
+                echo 'ExecStart=unshare --mount sh /etc/networkd' >/etc/systemd/system/networkd.service
+                systemctl enable --now networkd";
+            home.0.start_typing(host, install, include_str!("networkd"), true).ends().unwrap();
+        }
+        home.write("/mnt/ipv6-router", include_str!("ipv6-router"));
         home
+    }
+
+    /// Starts these services. As after a power failure, the routers come later. Returns what `up` has printed.
+    fn up(&self, services: &str) -> String {
+        let up = self.0.start("you", &format!("lockstep compose up -d {services}"));
+        let waits =
+            "until lockstep logs home-assistant 2>&1 | grep 'no lease from a DHCP server yet'; do sleep 1; done";
+        self.0.run("you", waits);
+        self.0.prints("you", "! lockstep cluster status --check", "DHCP");
+        let options = "--no-daemon --conf-file=/dev/null --port=0 --leasefile-ro --no-ping";
+        self.start("dhcp", &format!("dnsmasq {options} --dhcp-range={LEASE},{LEASE},2m"));
+        let [internet, thread] = BEYOND;
+        self.0.on_router(&format!("sh /mnt/ipv6-router lan 2001:db8:1 {internet} ''"));
+        let border = "AdvDefaultLifetime 0; route fd00:2::/64 {};";
+        self.0.run("you", &format!("sh /mnt/ipv6-router eth0 fd00:1 {thread} '{border}'"));
+        let printed = up.ends().unwrap();
+        eventually("the lease", || (self.vm("assistant")["address"] == LEASE).then_some(()));
+        printed
+    }
+
+    fn reaches_beyond_both_routers(&self) {
+        let ask = BEYOND.map(|server| format!("busybox nc -w 5 {server} 7")).join("; ");
+        self.0.prints("you", &format!("lockstep compose exec -T assistant sh -c '{ask}'"), &BEYOND.join("\n"));
+    }
+
+    fn check_that_networkd_has_only_the_cards(&self) {
+        for host in HOSTS {
+            self.0.prints(host, "cat /run/systemd/netif/links/*", "10-lan.network");
+            let devices = self.0.run(host, "ip -brief address show to 10.0.0.0/24");
+            assert!(devices.starts_with("eth0") && devices.lines().count() == 1, "{devices}");
+        }
     }
 
     fn write(&self, path: &str, text: &str) {
@@ -118,9 +156,9 @@ fn connections_survive_a_lost_link_a_partition_and_a_lost_host() {
       assistant: {image: 'responder:1', mem_limit: 272m, volumes: !reset []}
       broker: {mem_limit: 272m, tmpfs: /mosquitto, x-lockstep: {address: '10.0.0.50/24,parent=eth1'}}";
     home.write("compose.override.yaml", small);
-    let printed = computers.run("you", "lockstep compose up -d broker assistant");
+    let printed = home.up("broker assistant");
     assert!(printed.contains("home-broker: at 10.0.0.50, with 1883/tcp open"), "{printed}");
-    assert_eq!(home.vm("assistant")["address"], LEASE);
+    home.reaches_beyond_both_routers();
     computers.refuses("you", "lockstep protect x --address 10.0.0.50 responder:1", "`home-broker` has the address");
     home.begin_to_count();
     let goes_on = || {
@@ -137,6 +175,7 @@ fn connections_survive_a_lost_link_a_partition_and_a_lost_host() {
     };
 
     let host = host_of("broker");
+    home.check_that_networkd_has_only_the_cards();
     HOSTS.iter().for_each(|host| _ = computers.run(host, &format!("ping -c 1 -w 60 {LEASE}")));
     computers.on_router(&format!("ip link set {host}-eth1 down"));
     goes_on();
@@ -150,6 +189,7 @@ fn connections_survive_a_lost_link_a_partition_and_a_lost_host() {
 
     computers.crash(&host_of("assistant"));
     goes_on();
+    home.reaches_beyond_both_routers();
     home.check_connections();
 }
 
@@ -184,7 +224,7 @@ fn no_connection_breaks_while_each_host_is_lost_in_turn() {
     let beside =
         format!("PYTHONPATH={assistant}/opt/pypi {assistant}/opt/conda/bin/python -u /mnt/you/root/lockstep/client.py");
     let client = format!("nsenter --net=/proc/$(cat /mnt/you/pid)/ns/net env {beside}");
-    println!("{}", home.0.run("you", "lockstep compose up -d"));
+    println!("{}", home.up(""));
     home.begin_to_count();
     home.0.on_router(&format!("{client} sign-up >/mnt/token"));
     for (name, address) in [("proxied", "10.0.0.51".into()), ("direct", format!("{LEASE}:8123"))] {
@@ -193,9 +233,11 @@ fn no_connection_breaks_while_each_host_is_lost_in_turn() {
     let goes_on = || {
         home.counts_on(&["subscriber", "bridged", "proxied", "direct"]);
         home.0.on_router(&format!("{client} find {LEASE}"));
+        home.reaches_beyond_both_routers();
     };
     for host in HOSTS {
         home.heals();
+        home.check_that_networkd_has_only_the_cards();
         println!("{}", home.0.run("you", "lockstep vms; lockstep compose ps"));
         goes_on();
         home.0.crash(host);
