@@ -10,6 +10,7 @@ use smoltcp::wire::UdpPacket;
 use crate::icmp::{Notice, Reason, echo_types};
 use crate::input::Arrival;
 use crate::ip::packet::{Header, Packet, protocol};
+use crate::memberships::{FilterMode, Memberships};
 use crate::socket::{Role, Socket};
 use crate::{Device, Endpoint, Error, Fragmenting, Hop, Id, Protocol, Readiness, Result, Route, Stack};
 
@@ -17,8 +18,6 @@ use crate::{Device, Endpoint, Error, Fragmenting, Hop, Id, Protocol, Readiness, 
 const BUFFER: usize = 208 << 10;
 /// What a datagram costs beyond its bytes.
 const OVERHEAD: usize = 256;
-/// The most multicast groups of a socket.
-const MAX_GROUPS: usize = 128;
 
 /// A received datagram.
 #[derive(Clone, Debug)]
@@ -79,7 +78,7 @@ pub(crate) struct Datagrams {
     rejections: VecDeque<Rejection>,
     /// The memory of both queues.
     memory: usize,
-    groups: Vec<(IpAddr, Device)>,
+    groups: Memberships,
     /// One bit for each ICMP type that a raw socket does not want.
     filter: [u32; 8],
     pub read_closed: bool,
@@ -113,7 +112,8 @@ impl Stack {
         let options = &socket.options;
         let bound = Some(socket.local.ip).filter(|&ip| self.ip.is_own(ip));
         let chosen = options.multicast_source.filter(|ip| to.is_multicast() && ip.is_ipv4() == to.is_ipv4());
-        let from = envelope.from.or(bound).or(chosen);
+        // In IPv6 it only selects the device, and the source depends on the group's scope.
+        let from = envelope.from.or(bound).or(chosen.filter(IpAddr::is_ipv4));
         if from.is_some_and(|from| !self.ip.is_own(from) || from.is_ipv4() != to.is_ipv4()) {
             return Err(Error::Invalid);
         }
@@ -264,30 +264,33 @@ impl Stack {
 
     /// Joins a multicast group.
     pub fn join(&mut self, id: Id, group: IpAddr, device: Device) -> Result {
-        let groups = &mut datagrams(&mut self.sockets[id])?.groups;
-        match () {
-            () if !group.is_multicast() => return Err(Error::Invalid),
-            () if device == Device::Card && self.ip.interface.is_none() => return Err(Error::NoDevice),
-            () if groups.contains(&(group, device)) => return Err(Error::AddressInUse),
-            () if groups.len() == MAX_GROUPS => return Err(Error::NoMemory),
-            () => groups.push((group, device)),
-        }
-        self.ip.join(group, device);
-        Ok(())
+        datagrams(&mut self.sockets[id])?.groups.join(&mut self.ip, group, device)
     }
 
     /// Leaves a multicast group.
     pub fn leave(&mut self, id: Id, group: IpAddr, device: Device) -> Result {
-        let groups = &mut datagrams(&mut self.sockets[id])?.groups;
-        groups.remove(groups.iter().position(|&own| own == (group, device)).ok_or(Error::AddressNotAvailable)?);
-        self.ip.leave(group, device);
-        Ok(())
+        datagrams(&mut self.sockets[id])?.groups.leave(&mut self.ip, group, device)
+    }
+
+    /// Adds a source to a group's filter. The first one that is included joins the group.
+    #[doc(hidden)]
+    pub fn add_source(&mut self, id: Id, group: IpAddr, device: Device, mode: FilterMode, source: IpAddr) -> Result {
+        if self.memory.is_short() {
+            return Err(Error::NoMemory);
+        }
+        datagrams(&mut self.sockets[id])?.groups.add_source(&mut self.ip, group, device, mode, source)
+    }
+
+    /// The reverse of [`add_source`](Self::add_source).
+    #[doc(hidden)]
+    pub fn remove_source(&mut self, id: Id, group: IpAddr, device: Device, mode: FilterMode, source: IpAddr) -> Result {
+        datagrams(&mut self.sockets[id])?.groups.remove_source(&mut self.ip, group, device, mode, source)
     }
 
     pub(crate) fn close_datagrams(&mut self, id: Id) {
         self.blocked.remove(&id);
         if let Ok(datagrams) = datagrams(&mut self.sockets[id]) {
-            datagrams.groups.drain(..).for_each(|(group, device)| self.ip.leave(group, device));
+            datagrams.groups.leave_all(&mut self.ip);
         }
     }
 
@@ -336,10 +339,8 @@ impl Stack {
         if arrival.to_many {
             for id in self.receivers(Protocol::Udp, to, from, device).filter(|_| is_open).collect::<Vec<_>>() {
                 let socket = &mut self.sockets[id];
-                if !to.ip.is_multicast()
-                    || socket.options.multicast_all
-                    || datagrams(socket).is_ok_and(|datagrams| datagrams.groups.contains(&(to.ip, device)))
-                {
+                let is_wanted = datagrams(socket).ok().and_then(|it| it.groups.admit(to.ip, device, from.ip));
+                if !to.ip.is_multicast() || is_wanted.unwrap_or(socket.options.multicast_all) {
                     self.enqueue(id, header, ports, &[udp.payload()], device);
                 }
             }

@@ -28,6 +28,21 @@ pub fn is_inner(ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V4(ip) if matches!(ip.octets(), [198, 18 | 19, ..]))
 }
 
+/// Begins the padding of the card's ARP announcements.
+const NOTE_MAGIC: &[u8] = b"acd1";
+
+/// That padding, which tells the host of another machine with the card's address. Everybody else ignores it, and the
+/// next host learns it from the next announcement.
+pub(crate) fn conflict_note(rival: Option<[u8; 6]>) -> Vec<u8> {
+    [NOTE_MAGIC, &rival.unwrap_or_default()].concat()
+}
+
+/// The other machine, if any, that a frame of ARP names in this way. `None`: it has no such note.
+pub fn read_conflict_note(frame: &[u8]) -> Option<Option<[u8; 6]>> {
+    let rival = *frame.get(42..)?.strip_prefix(NOTE_MAGIC)?.first_chunk()?;
+    Some((rival != [0; 6]).then_some(rival))
+}
+
 /// The settings of such a card.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -146,6 +161,7 @@ impl Stack {
             return;
         }
         self.ip.begin_to_announce();
+        self.ip.solicit_routers();
         let waits = |&id: &Id| {
             matches!(&self.sockets[id].role, Role::Connection(it) if it.unacknowledged() > 0)
                 && !is_inner(self.sockets[id].local.ip)

@@ -15,7 +15,7 @@
 //! | `input` | takes a frame to its protocol |
 //! | `socket`, `ports`, `options` | the table of sockets; which socket has which address |
 //! | `tcp` | connections and listeners |
-//! | `datagram` | UDP, echo and raw sockets |
+//! | `datagram`, `memberships` | UDP, echo and raw sockets; their multicast groups |
 //! | `dialogues` | which clients are about to send their next request |
 //! | `icmp` | echo, and errors about packets |
 //! | `ip` | addresses, routes, neighbours, fragments, multicast, DHCP |
@@ -38,6 +38,7 @@ mod ip;
 #[doc(hidden)]
 pub mod lan;
 mod link;
+mod memberships;
 mod options;
 mod ports;
 mod secret;
@@ -49,9 +50,15 @@ mod tcp;
 
 pub use datagram::{Datagram, Envelope, Rejection};
 pub use error::{Error, Result};
+#[doc(hidden)]
+pub use ip::conflicts::Conflict;
 pub use ip::dhcp::Lease;
 pub use ip::interface::{Address, Counters, Device, Hop, Interface, LOOPBACK_MTU, Route};
+#[doc(hidden)]
+pub use ip::routers::AdvertisedRoute;
 pub use link::{Card, Link, Offload};
+#[doc(hidden)]
+pub use memberships::FilterMode;
 pub use options::{Algorithm, Fragmenting, Options};
 pub use ports::EPHEMERAL_PORTS;
 pub use socket::{Endpoint, Id, Protocol, Readiness, Summary};

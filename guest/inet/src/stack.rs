@@ -9,7 +9,10 @@ use crate::ports::Ports;
 use crate::socket::{Owner, Role, Sockets};
 use crate::statistics::Statistics;
 use crate::tcp::Tuple;
-use crate::{Card, Counters, Device, Id, Interface, Lease, Link, Members, NEVER, Result, Route};
+use crate::{
+    Address, AdvertisedRoute, Card, Conflict, Counters, Device, Id, Interface, Lease, Link, Members, NEVER, Result,
+    Route, SECOND,
+};
 
 /// The memory of all sockets.
 pub(crate) struct Memory {
@@ -85,7 +88,7 @@ impl Stack {
 
     /// What the DHCP server has granted.
     pub fn lease(&self) -> Option<&Lease> {
-        self.ip.dhcp.as_ref()?.lease.as_ref()
+        self.ip.dhcp.as_ref()?.lease()
     }
 
     /// The card with its addresses.
@@ -112,6 +115,43 @@ impl Stack {
     /// The known neighbours, with their hardware addresses if they have answered.
     pub fn neighbours(&self) -> impl Iterator<Item = (IpAddr, Option<[u8; 6]>)> {
         self.ip.neighbours.all()
+    }
+
+    /// Sets a neighbour's hardware address. ARP does not change a permanent one.
+    #[doc(hidden)]
+    pub fn set_neighbour(&mut self, ip: IpAddr, hardware: [u8; 6], is_permanent: bool) {
+        self.ip.set_neighbour(ip, hardware, is_permanent);
+    }
+
+    /// Whether it was set as permanent.
+    #[doc(hidden)]
+    pub fn is_permanent_neighbour(&self, ip: IpAddr) -> bool {
+        self.ip.neighbours.is_permanent(ip)
+    }
+
+    /// Forgets a neighbour, and drops what waits for it.
+    #[doc(hidden)]
+    pub fn forget_neighbour(&mut self, ip: IpAddr) {
+        self.ip.neighbours.forget(ip);
+    }
+
+    /// The present conflict about an IPv4 address.
+    #[doc(hidden)]
+    pub fn conflict(&self) -> Option<Conflict> {
+        self.ip.conflicts.found
+    }
+
+    /// The routes of IPv6, apart from the link-local one.
+    #[doc(hidden)]
+    pub fn advertised_routes(&self) -> &[AdvertisedRoute] {
+        &self.ip.routers.routes
+    }
+
+    /// The seconds for which one of the machine's addresses stays preferred, and valid. `u32::MAX`: for ever.
+    #[doc(hidden)]
+    pub fn lifetimes(&self, own: &Address) -> [u32; 2] {
+        let left = |end: u64| end.saturating_sub(self.ip.now).div_ceil(SECOND).try_into().unwrap_or(u32::MAX);
+        [self.ip.routers.preferred_until(own), own.expires_ns].map(left)
     }
 
     /// The bytes that all sockets take, and their limit.

@@ -10,16 +10,21 @@ use super::Ip;
 use super::output::{EVERYBODY, ethertype};
 use super::packet::{Header, Packet, protocol};
 use crate::datagram::parse_udp;
-use crate::{MILLISECOND, SECOND};
+use crate::{MILLISECOND, NEVER, SECOND};
 
 const SERVER_PORT: u16 = 67;
 const CLIENT_PORT: u16 = 68;
 const MAGIC: u32 = 0x6382_5363;
+/// The wait after a declined address (RFC 2131, 3.1), and after [`MAX_CONFLICTS`] in a row (RFC 5227, 2.1.1).
+const DECLINE_WAIT_NS: u64 = 10 * SECOND;
+const RATE_LIMIT_NS: u64 = 60 * SECOND;
+const MAX_CONFLICTS: u8 = 10;
 
 /// The kinds of messages.
 const DISCOVER: u8 = 1;
 const OFFER: u8 = 2;
 const REQUEST: u8 = 3;
+const DECLINE: u8 = 4;
 const ACK: u8 = 5;
 const NAK: u8 = 6;
 
@@ -55,19 +60,45 @@ pub struct Lease {
 
 #[derive(Clone, Copy)]
 enum Phase {
-    Discovering,
-    Requesting { address: Ipv4Addr, server: Ipv4Addr },
-    Bound { server: Ipv4Addr, rebinds: u64, expires: u64 },
+    /// It asks for the address that it had.
+    Discovering {
+        previous: Option<Ipv4Addr>,
+    },
+    Requesting {
+        address: Ipv4Addr,
+        server: Ipv4Addr,
+    },
+    /// The lease is granted, but another machine may have its address.
+    Probing {
+        address: Ipv4Addr,
+        server: Ipv4Addr,
+        since: u64,
+        seconds: u32,
+    },
+    Bound {
+        server: Ipv4Addr,
+        rebinds: u64,
+        expires: u64,
+    },
 }
 
 pub(crate) struct Client {
-    pub lease: Option<Lease>,
+    lease: Option<Lease>,
     phase: Phase,
     transaction: u32,
     /// Messages without an answer in this phase.
     attempts: u32,
     /// When to send the next one.
     next: u64,
+    /// Addresses that it has declined since its last lease.
+    declined: u8,
+}
+
+impl Client {
+    /// The lease, once it is in use.
+    pub fn lease(&self) -> Option<&Lease> {
+        self.lease.as_ref().filter(|_| matches!(self.phase, Phase::Bound { .. }))
+    }
 }
 
 impl Ip {
@@ -77,9 +108,42 @@ impl Ip {
 
     fn restart_dhcp(&mut self, next: u64) {
         let transaction = self.secret.random() as u32;
+        let phase = Phase::Discovering { previous: self.own_v4() };
+        let declined = self.dhcp.as_ref().map_or(0, |client| client.declined);
         self.configure(None, None);
-        self.dhcp = Some(Client { lease: None, phase: Phase::Discovering, transaction, attempts: 0, next });
+        self.dhcp = Some(Client { lease: None, phase, transaction, attempts: 0, next, declined });
         self.wake_at(next);
+    }
+
+    /// Nobody has answered the probes.
+    pub(super) fn accept_lease(&mut self) {
+        let Some(Client { phase: Phase::Probing { server, since, seconds, .. }, .. }) = self.dhcp else { return };
+        self.bind_lease(server, since, seconds);
+        if self.lan.is_some() {
+            // The router may have just booted. The LAN's own timer announces the address.
+            self.solicit_routers();
+        } else {
+            self.announce_address();
+        }
+    }
+
+    /// Another machine has answered them.
+    pub(super) fn decline_lease(&mut self) {
+        let Some(client) = self.dhcp.as_mut().filter(|it| matches!(it.phase, Phase::Probing { .. })) else { return };
+        client.declined = client.declined.saturating_add(1);
+        let Client { phase, transaction, declined, .. } = *client;
+        self.send_dhcp(phase, transaction, Ipv4Addr::UNSPECIFIED);
+        self.restart_dhcp(self.now + if declined < MAX_CONFLICTS { DECLINE_WAIT_NS } else { RATE_LIMIT_NS });
+    }
+
+    fn bind_lease(&mut self, server: Ipv4Addr, since: u64, seconds: u32) {
+        let Some(client) = &mut self.dhcp else { return };
+        let Some(Lease { address, prefix, gateway, .. }) = client.lease else { return };
+        let eighths = |count: u64| since + u64::from(seconds.max(8)) * (SECOND / 8) * count;
+        client.phase = Phase::Bound { server, rebinds: eighths(7), expires: eighths(8) };
+        (client.next, client.declined) = (eighths(4), 0);
+        self.configure(Some((address, prefix)), gateway);
+        self.wake_at(eighths(4));
     }
 
     pub(super) fn expire_dhcp(&mut self) {
@@ -94,7 +158,10 @@ impl Ip {
             // After a long pause of the machine, the server gets a chance to renew the lease before connections break.
             Phase::Bound { expires, .. } if expires <= now && attempts >= 3 => return self.start_dhcp(),
             Phase::Bound { expires, .. } => now + (expires.saturating_sub(now) / 4).max(SECOND),
-            Phase::Discovering | Phase::Requesting { .. } => now + ((500 * MILLISECOND) << attempts.min(6)),
+            Phase::Probing { .. } => return,
+            // On a LAN, programs wait for the lease.
+            Phase::Discovering { .. } if self.lan.is_some() => now + ((500 * MILLISECOND) << attempts.min(4)),
+            Phase::Discovering { .. } | Phase::Requesting { .. } => now + ((500 * MILLISECOND) << attempts.min(6)),
         };
         (client.attempts, client.next) = (attempts + 1, next);
         let (transaction, own) = (client.transaction, client.lease.as_ref().map(|lease| lease.address));
@@ -110,14 +177,20 @@ impl Ip {
         message[28..34].copy_from_slice(&self.hardware());
         message[236..].copy_from_slice(&MAGIC.to_be_bytes());
         let mut add = |kind: u8, value: &[u8]| message.extend([kind, value.len() as u8].iter().chain(value));
-        add(option::KIND, &[if matches!(phase, Phase::Discovering) { DISCOVER } else { REQUEST }]);
+        let (kind, address, server) = match phase {
+            Phase::Discovering { previous } => (DISCOVER, previous, None),
+            Phase::Requesting { address, server } => (REQUEST, Some(address), Some(server)),
+            Phase::Probing { address, server, .. } => (DECLINE, Some(address), Some(server)),
+            Phase::Bound { .. } => (REQUEST, None, None),
+        };
+        add(option::KIND, &[kind]);
         add(option::CLIENT, &[&[1][..], &self.hardware()].concat());
-        add(option::WANTED, &[option::MASK, option::ROUTER, option::NAME_SERVERS, option::DOMAIN]);
-        self.lan.iter().for_each(|lan| add(option::HOST_NAME, &lan.settings.name));
-        if let Phase::Requesting { address, server } = phase {
-            add(option::REQUESTED_ADDRESS, &address.octets());
-            add(option::SERVER, &server.octets());
+        if kind != DECLINE {
+            add(option::WANTED, &[option::MASK, option::ROUTER, option::NAME_SERVERS, option::DOMAIN]);
+            self.lan.iter().for_each(|lan| add(option::HOST_NAME, &lan.settings.name));
         }
+        address.iter().for_each(|address| add(option::REQUESTED_ADDRESS, &address.octets()));
+        server.iter().for_each(|server| add(option::SERVER, &server.octets()));
         message.push(option::END);
         // Some servers ignore shorter messages.
         message.resize(message.len().max(300), 0);
@@ -139,7 +212,7 @@ impl Ip {
 
     /// Returns whether the packet was an answer to this client. It may be sent to an address that is only offered.
     pub(crate) fn receive_dhcp(&mut self, packet: &Packet, checked: bool) -> bool {
-        let Some(Client { phase, transaction, .. }) = self.dhcp else { return false };
+        let Some(Client { phase, transaction, declined, .. }) = self.dhcp else { return false };
         let is_for_client = packet.header.protocol == protocol::UDP
             && packet.fragment.is_none()
             && packet.payload.get(2..4) == Some(&CLIENT_PORT.to_be_bytes());
@@ -158,9 +231,15 @@ impl Ip {
         let address = message.your_ip();
         let usable =
             !(address.is_unspecified() || address.is_loopback() || address.is_multicast() || address.is_broadcast());
-        let (phase, next, lease) = match (value(option::KIND), phase, addresses(option::SERVER).next()) {
-            ([OFFER], Phase::Discovering, Some(server)) if usable => {
-                (Phase::Requesting { address, server }, self.now, None)
+        let client = |phase, next, lease| Some(Client { lease, phase, transaction, attempts: 0, next, declined });
+        match (value(option::KIND), phase, addresses(option::SERVER).next()) {
+            ([OFFER], Phase::Discovering { .. }, Some(server)) if usable => {
+                self.dhcp = client(Phase::Requesting { address, server }, self.now, None);
+                self.wake_at(self.now);
+            }
+            // A renewal cannot change the address.
+            ([ACK], Phase::Bound { .. }, _) if usable && self.own_v4() != Some(address) => {
+                self.restart_dhcp(self.now + SECOND)
             }
             ([ACK], Phase::Requesting { server, .. } | Phase::Bound { server, .. }, named) if usable => {
                 let is_name =
@@ -173,20 +252,17 @@ impl Ip {
                     name_servers: addresses(option::NAME_SERVERS).filter(|ip| !ip.is_unspecified()).take(3).collect(),
                     domain: domain.filter(|name| !name.is_empty()).filter(is_name).map(String::from),
                 };
-                self.configure(Some((address, lease.prefix)), lease.gateway);
                 let seconds = value(option::LEASE_TIME).first_chunk().map_or(3600, |bytes| u32::from_be_bytes(*bytes));
-                let eighths = |count: u64| self.now + u64::from(seconds.max(8)) * (SECOND / 8) * count;
-                let server = named.unwrap_or(server);
-                (Phase::Bound { server, rebinds: eighths(7), expires: eighths(8) }, eighths(4), Some(lease))
+                let (server, since) = (named.unwrap_or(server), self.now);
+                self.dhcp = client(Phase::Probing { address, server, since, seconds }, NEVER, Some(lease));
+                match phase {
+                    Phase::Bound { .. } => self.bind_lease(server, since, seconds),
+                    _ => self.probe(address, since),
+                }
             }
-            ([NAK], Phase::Requesting { .. } | Phase::Bound { .. }, _) => {
-                self.restart_dhcp(self.now + SECOND);
-                return true;
-            }
-            _ => return true,
-        };
-        self.dhcp = Some(Client { lease, phase, transaction, attempts: 0, next });
-        self.wake_at(next);
+            ([NAK], Phase::Requesting { .. } | Phase::Bound { .. }, _) => self.restart_dhcp(self.now + SECOND),
+            _ => {}
+        }
         true
     }
 }

@@ -1,4 +1,4 @@
-//! IPv6's neighbour discovery (RFC 4861), and addresses from the prefixes that routers announce (RFC 4862).
+//! IPv6's neighbour discovery (RFC 4861).
 
 use core::net::{IpAddr, Ipv6Addr};
 
@@ -16,16 +16,16 @@ const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 /// The kinds of options.
 const SOURCE_HARDWARE: u8 = 1;
 const TARGET_HARDWARE: u8 = 2;
-const PREFIX: u8 = 3;
 
 pub(super) const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 pub(super) const ALL_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
-const MAX_ADDRESSES: usize = 16;
+/// How often routers are solicited. On a LAN it goes on until there is a default router, with back-off (RFC 7559).
+const SOLICITATIONS: u8 = 3;
 
-/// The search for a router after the start.
+/// The search for a router.
 #[derive(Default)]
 pub(super) struct Solicitation {
-    left: u8,
+    sent: u8,
     next: u64,
 }
 
@@ -35,7 +35,7 @@ fn solicited_group(ip: Ipv6Addr) -> Ipv6Addr {
 }
 
 /// The options in these bytes, each with its kind and length.
-fn options(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub(super) fn options(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
     core::iter::from_fn(move || {
         let length = 8 * usize::from(*rest.get(1).filter(|&&length| length > 0)?);
         rest.split_off(..length)
@@ -48,7 +48,7 @@ fn hardware_option(bytes: &[u8], kind: u8) -> Option<[u8; 6]> {
 
 impl Ip {
     /// The card's address in a network of 64 bits.
-    fn address_in(&self, network: Ipv6Addr) -> Ipv6Addr {
+    pub(super) fn address_in(&self, network: Ipv6Addr) -> Ipv6Addr {
         let [a, b, c, d, e, f] = self.hardware();
         (network.to_bits() >> 64 << 64 | u128::from(u64::from_be_bytes([a ^ 2, b, c, 0xff, 0xfe, d, e, f]))).into()
     }
@@ -63,8 +63,12 @@ impl Ip {
         interface.addresses.push(Address { ip: ip.into(), prefix: 64, expires_ns: NEVER });
         // All addresses of the card end alike, so they share this group.
         self.join(solicited_group(ip).into(), Device::Card);
-        self.solicitation.left = 3;
-        self.wake_at(0);
+        self.solicit_routers();
+    }
+
+    pub(crate) fn solicit_routers(&mut self) {
+        self.solicitation = Solicitation::default();
+        self.wake_at(self.now);
     }
 
     /// Sends a message that ends with the card's hardware address, as an option of this kind.
@@ -113,64 +117,26 @@ impl Ip {
                 }
             }
             (ROUTER_ADVERTISEMENT, _) if from_neighbour && from.is_unicast_link_local() && message.len() >= 16 => {
+                if let Some(hardware) = hardware_option(&message[16..], SOURCE_HARDWARE) {
+                    self.learn(header.from, hardware, true);
+                }
                 self.follow_router(from, message);
             }
             _ => {}
         }
     }
 
-    fn follow_router(&mut self, router: Ipv6Addr, message: &[u8]) {
-        self.solicitation.left = 0;
-        if let Some(hardware) = hardware_option(&message[16..], SOURCE_HARDWARE) {
-            self.learn(router.into(), hardware, true);
-        }
-        let lifetime_s = u64::from(u16::from_be_bytes([message[6], message[7]]));
-        if let Some(interface) = &mut self.interface
-            && interface.router.is_none_or(|(known, _)| known == router)
-        {
-            interface.router = Some((router, self.now + lifetime_s * SECOND));
-        }
-        for option in options(&message[16..]) {
-            if let Some((&[PREFIX, 4, 64, flags, a, b, c, d, ..], network)) = option.split_first_chunk::<16>()
-                && let Some(&network) = network.first_chunk::<16>()
-            {
-                self.follow_prefix(network.into(), flags, u32::from_be_bytes([a, b, c, d]));
-            }
-        }
-        self.expire_discovery();
-    }
-
-    fn follow_prefix(&mut self, network: Ipv6Addr, flags: u8, valid_s: u32) {
-        const ON_LINK: u8 = 0x80;
-        const AUTONOMOUS: u8 = 0x40;
-        let ip = self.address_in(network).into();
-        let Some(interface) = &mut self.interface else { return };
-        if flags & AUTONOMOUS == 0 || network.is_unicast_link_local() || network.is_multicast() {
+    pub(super) fn expire_discovery(&mut self) {
+        let (Some(interface), Solicitation { sent, next }) = (&self.interface, &self.solicitation) else { return };
+        if *sent > 0 && interface.router.is_some() || *sent >= SOLICITATIONS && self.lan.is_none() {
             return;
         }
-        let expires_ns = if valid_s == u32::MAX { NEVER } else { self.now + u64::from(valid_s) * SECOND };
-        if let Some(known) = interface.addresses.iter_mut().find(|address| address.ip == ip) {
-            // A forged announcement must not take the address away at once.
-            known.expires_ns = expires_ns.max(known.expires_ns.min(self.now + 7200 * SECOND));
-        } else if interface.addresses.len() < MAX_ADDRESSES {
-            interface.addresses.push(Address { ip, prefix: if flags & ON_LINK != 0 { 64 } else { 128 }, expires_ns });
-        }
-    }
-
-    pub(super) fn expire_discovery(&mut self) {
-        let Some(interface) = &mut self.interface else { return };
-        interface.addresses.retain(|address| address.expires_ns > self.now);
-        interface.router.take_if(|(_, until)| *until <= self.now);
-        let ends = interface.addresses.iter().map(|address| address.expires_ns);
-        let next = ends.chain(interface.router.map(|(_, until)| until)).min();
-        self.wake_at(next.unwrap_or(NEVER));
-        if self.solicitation.left > 0 && self.solicitation.next <= self.now {
-            self.solicitation = Solicitation { left: self.solicitation.left - 1, next: self.now + 4 * SECOND };
+        if *next <= self.now {
+            let wait = (4 * SECOND) << sent.saturating_sub(SOLICITATIONS - 1).min(10);
+            self.solicitation = Solicitation { sent: sent.saturating_add(1), next: self.now + wait };
             let message = [ROUTER_SOLICITATION, 0, 0, 0, 0, 0, 0, 0];
             self.send_discovery(self.link_local(), (ALL_ROUTERS, None), &[&message], SOURCE_HARDWARE);
         }
-        if self.solicitation.left > 0 {
-            self.wake_at(self.solicitation.next);
-        }
+        self.wake_at(self.solicitation.next);
     }
 }

@@ -100,7 +100,7 @@ pub struct Interface {
     pub addresses: Vec<Address>,
     /// The router for IPv4.
     pub gateway: Option<Ipv4Addr>,
-    /// The router for IPv6, and until when it is one.
+    /// The best default router for IPv6, and until when it is one.
     pub router: Option<(Ipv6Addr, u64)>,
 }
 
@@ -112,20 +112,6 @@ impl Interface {
     /// Its IPv4 address.
     pub fn v4(&self) -> Option<&Address> {
         self.addresses.first().filter(|address| address.ip.is_ipv4())
-    }
-
-    /// The source address for `to`: that of its network, or else one whose scope fits.
-    fn source(&self, to: IpAddr) -> Option<(IpAddr, bool)> {
-        if let Some(address) = self.addresses.iter().find(|address| address.is_neighbour(to)) {
-            return Some((address.ip, true));
-        }
-        let on_link = |ip: IpAddr| match ip {
-            IpAddr::V4(_) => false,
-            IpAddr::V6(ip) => ip.is_unicast_link_local() || ip.is_multicast() && ip.segments()[0] & 15 <= 2,
-        };
-        let of_version = || self.addresses.iter().map(|address| address.ip).filter(|ip| ip.is_ipv4() == to.is_ipv4());
-        let fitting = of_version().rfind(|&ip| on_link(ip) == on_link(to));
-        fitting.or_else(|| of_version().next().filter(|_| to.is_multicast())).map(|ip| (ip, false))
     }
 }
 
@@ -163,6 +149,9 @@ impl Route {
 
 impl Ip {
     pub(crate) fn configure(&mut self, address: Option<(Ipv4Addr, u8)>, gateway: Option<Ipv4Addr>) {
+        if self.own_v4() != address.map(|(ip, _)| ip) {
+            self.conflicts = Default::default();
+        }
         let Some(interface) = &mut self.interface else { return };
         interface.addresses.retain(|address| address.ip.is_ipv6());
         if let Some((ip, prefix)) = address {
@@ -198,20 +187,31 @@ impl Ip {
             return Ok(route);
         }
         let interface = self.interface.as_ref().ok_or(Error::NetworkUnreachable)?;
-        let (source, is_neighbour) = interface.source(to).ok_or(Error::NetworkUnreachable)?;
-        let hop = if to.is_multicast() {
-            Hop::Multicast
-        } else if self.is_broadcast(to) {
-            Hop::Broadcast
-        } else if is_neighbour {
-            Hop::Neighbour(to)
-        } else {
-            let router = interface.router.map(|(router, _)| router.into());
-            let gateway = if to.is_ipv4() { interface.gateway.map(IpAddr::V4) } else { router };
-            Hop::Neighbour(gateway.ok_or(Error::NetworkUnreachable)?)
-        };
+        let (source, hop) = self.first_hop(interface, to).ok_or(Error::NetworkUnreachable)?;
+        let mtu = self.routers.mtu.filter(|_| to.is_ipv6()).unwrap_or(self.link_mtu(interface));
         let learned = self.path_mtus.get(&to).filter(|(_, until)| *until > self.now);
-        Ok(Route { source, hop, mtu: learned.map_or(self.link_mtu(interface), |(mtu, _)| *mtu) })
+        Ok(Route { source, hop, mtu: learned.map_or(mtu, |(learned, _)| mtu.min(*learned)) })
+    }
+
+    /// The source address and the hop of a packet that leaves through the card.
+    fn first_hop(&self, interface: &Interface, to: IpAddr) -> Option<(IpAddr, Hop)> {
+        let IpAddr::V6(to) = to else {
+            let own = interface.v4()?;
+            let hop = match () {
+                () if to.is_multicast() => Hop::Multicast,
+                () if self.is_broadcast(to) => Hop::Broadcast,
+                () if own.is_neighbour(to) => Hop::Neighbour(to),
+                () => Hop::Neighbour(interface.gateway?.into()),
+            };
+            return Some((own.ip, hop));
+        };
+        let source = self.select_source(to)?;
+        if to.is_multicast() {
+            return Some((source.into(), Hop::Multicast));
+        }
+        // No router forwards a packet from a link-local address.
+        let next = self.routers.next_hop(to).filter(|&next| next == to || !source.is_unicast_link_local())?;
+        Some((source.into(), Hop::Neighbour(next.into())))
     }
 
     pub(crate) fn link_mtu(&self, interface: &Interface) -> usize {

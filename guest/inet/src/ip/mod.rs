@@ -7,10 +7,13 @@
 //! | `output` | sends packets, in fragments if need be |
 //! | `fragments` | puts fragments together |
 //! | `neighbours` | the hardware addresses of neighbours, and ARP |
-//! | `discovery` | IPv6's neighbour discovery, and addresses from routers |
+//! | `discovery` | IPv6's neighbour discovery |
+//! | `routers`, `source` | IPv6's routes and addresses; which address a packet gets |
+//! | `conflicts` | probes for an IPv4 address, and defends it |
 //! | `multicast` | groups, and reports of them to switches and routers |
 //! | `dhcp` | an IPv4 address from a server |
 
+pub mod conflicts;
 pub mod dhcp;
 mod discovery;
 mod fragments;
@@ -19,6 +22,8 @@ mod multicast;
 mod neighbours;
 mod output;
 pub mod packet;
+pub mod routers;
+mod source;
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -43,6 +48,8 @@ pub(crate) struct Ip {
     pub neighbours: neighbours::Neighbours,
     pub groups: multicast::Groups,
     pub dhcp: Option<dhcp::Client>,
+    pub conflicts: conflicts::Conflicts,
+    pub routers: routers::Routers,
     /// Packets to this machine, with the device on which they seem to arrive.
     pub looped: VecDeque<(Vec<u8>, Device)>,
     /// The time up to which the allowance of ICMP errors is used.
@@ -68,6 +75,8 @@ impl Ip {
             neighbours: Default::default(),
             groups: Default::default(),
             dhcp: None,
+            conflicts: Default::default(),
+            routers: Default::default(),
             looped: VecDeque::new(),
             errors_until: 0,
             outbox: Default::default(),
@@ -89,7 +98,9 @@ impl Ip {
         self.deadline = NEVER;
         self.expire_neighbours();
         self.expire_fragments();
+        self.expire_routers();
         self.expire_discovery();
+        self.expire_probes();
         self.expire_dhcp();
         self.expire_lan();
     }

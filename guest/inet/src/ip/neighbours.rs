@@ -11,7 +11,7 @@ use super::Ip;
 use super::output::{ETHERNET, EVERYBODY, Frame};
 use super::packet::{parse_v4, parse_v6};
 use crate::icmp::Reason;
-use crate::{MILLISECOND, SECOND, lan};
+use crate::{MILLISECOND, NEVER, SECOND, lan};
 
 /// How long an answer is trusted. The next packet after that still uses it, and asks again.
 const FRESH_NS: u64 = 60 * SECOND;
@@ -25,6 +25,7 @@ const MAX_HELD_IN_ALL: usize = 4 << 20;
 #[derive(Default)]
 struct Neighbour {
     hardware: Option<[u8; 6]>,
+    /// [`NEVER`]: a program has set it for good.
     fresh_until: u64,
     /// Requests without an answer.
     requests: u8,
@@ -46,6 +47,14 @@ impl Neighbours {
         self.known.iter().map(|(ip, neighbour)| (*ip, neighbour.hardware))
     }
 
+    pub fn is_permanent(&self, ip: IpAddr) -> bool {
+        self.known.get(&ip).is_some_and(|neighbour| neighbour.fresh_until == NEVER)
+    }
+
+    pub fn forget(&mut self, ip: IpAddr) {
+        self.remove(ip);
+    }
+
     pub fn hold_packets(&self) -> bool {
         self.memory > 0
     }
@@ -63,11 +72,10 @@ impl Neighbours {
 
     /// The entry of a neighbour. If the table is full, a new one replaces the next in the order of addresses.
     fn entry(&mut self, ip: IpAddr) -> &mut Neighbour {
-        if self.known.len() == MAX_NEIGHBOURS
-            && !self.known.contains_key(&ip)
-            && let Some((&other, _)) = self.known.range(ip..).next().or(self.known.first_key_value())
-        {
-            self.remove(other);
+        if self.known.len() == MAX_NEIGHBOURS && !self.known.contains_key(&ip) {
+            let others = || self.known.range(ip..).chain(&self.known);
+            let other = others().find(|(_, other)| other.fresh_until != NEVER).or(others().next());
+            self.remove(other.map_or(ip, |(other, _)| *other));
         }
         self.known.entry(ip).or_default()
     }
@@ -101,7 +109,10 @@ impl Ip {
         self.neighbours.asked.insert(ip, again);
         self.wake_at(again);
         match ip {
-            IpAddr::V4(ip) => self.send_arp(ArpOperation::Request, None, ip),
+            IpAddr::V4(ip) => {
+                let Some(own) = self.own_v4() else { return };
+                self.send_arp(ArpOperation::Request, own, (ip, None), &[]);
+            }
             IpAddr::V6(ip) => self.solicit_neighbour(ip),
         }
     }
@@ -110,15 +121,20 @@ impl Ip {
     /// `will_talk` to this machine.
     pub(super) fn learn(&mut self, ip: IpAddr, hardware: [u8; 6], will_talk: bool) {
         let usable = hardware[0] & 1 == 0 && !ip.is_unspecified() && !ip.is_multicast() && !self.is_own(ip);
-        if !usable || !will_talk && !self.neighbours.known.contains_key(&ip) {
-            return;
+        if usable && (will_talk || self.neighbours.known.contains_key(&ip)) && !self.neighbours.is_permanent(ip) {
+            self.set_neighbour(ip, hardware, false);
         }
+    }
+
+    pub(crate) fn set_neighbour(&mut self, ip: IpAddr, hardware: [u8; 6], is_permanent: bool) {
+        self.set_reachable(ip, true);
         for mut frame in self.neighbours.remove(ip) {
             frame.bytes[..6].copy_from_slice(&hardware);
             self.outbox.push(frame);
         }
         let neighbour = self.neighbours.entry(ip);
-        (neighbour.hardware, neighbour.fresh_until) = (Some(hardware), self.now + FRESH_NS);
+        (neighbour.hardware, neighbour.fresh_until) =
+            (Some(hardware), if is_permanent { NEVER } else { self.now + FRESH_NS });
     }
 
     pub(super) fn expire_neighbours(&mut self) {
@@ -129,6 +145,7 @@ impl Ip {
             } else if self.neighbours.entry(ip).requests < REQUESTS {
                 self.ask(ip);
             } else {
+                self.set_reachable(ip, false);
                 for frame in self.neighbours.remove(ip) {
                     let bytes = &frame.bytes[ETHERNET..];
                     let packet = parse_v4(bytes).or_else(|| parse_v6(bytes));
@@ -142,21 +159,27 @@ impl Ip {
 
     /// Sends gratuitous ARP.
     pub(crate) fn announce_address(&mut self) {
-        if let Some(IpAddr::V4(own)) = self.interface.as_ref().and_then(|interface| Some(interface.v4()?.ip)) {
-            self.send_arp(ArpOperation::Request, None, own);
-        }
+        let Some(own) = self.own_v4() else { return };
+        let rival = self.conflicts.found.map(|conflict| conflict.hardware);
+        let padding = self.lan.as_ref().map(|_| lan::conflict_note(rival)).unwrap_or_default();
+        self.send_arp(ArpOperation::Request, own, (own, None), &padding);
     }
 
-    fn send_arp(&mut self, operation: ArpOperation, hardware: Option<[u8; 6]>, to: Ipv4Addr) {
-        let own = self.interface.as_ref().and_then(|interface| interface.v4()).map(|address| address.ip);
-        let Some(IpAddr::V4(own)) = own else { return };
+    pub(super) fn send_arp(
+        &mut self,
+        operation: ArpOperation,
+        from: Ipv4Addr,
+        (to, hardware): (Ipv4Addr, Option<[u8; 6]>),
+        padding: &[u8],
+    ) {
         let parts = [
             &[0, 1, 8, 0, 6, 4][..],
             &u16::from(operation).to_be_bytes(),
             &self.hardware(),
-            &own.octets(),
+            &from.octets(),
             &hardware.unwrap_or_default(),
             &to.octets(),
+            padding,
         ];
         self.send_frame(hardware.unwrap_or(EVERYBODY), 0x0806, &parts);
     }
@@ -172,10 +195,15 @@ impl Ip {
         else {
             return;
         };
+        if !source_hardware_addr.is_unicast() || source_hardware_addr.0 == self.hardware() {
+            return;
+        }
+        let is_answer = operation == ArpOperation::Reply && target_protocol_addr != source_protocol_addr;
+        self.detect_conflict(source_protocol_addr, source_hardware_addr.0, is_answer);
         let for_us = !target_protocol_addr.is_loopback() && self.is_own(target_protocol_addr.into());
-        let asks_us = for_us && operation == ArpOperation::Request && source_hardware_addr.is_unicast();
-        if asks_us {
-            self.send_arp(ArpOperation::Reply, Some(source_hardware_addr.0), source_protocol_addr);
+        let asks_us = for_us && operation == ArpOperation::Request;
+        if asks_us && let Some(own) = self.own_v4().filter(|own| *own != source_protocol_addr) {
+            self.send_arp(ArpOperation::Reply, own, (source_protocol_addr, Some(source_hardware_addr.0)), &[]);
         }
         self.learn(source_protocol_addr.into(), source_hardware_addr.0, asks_us);
     }

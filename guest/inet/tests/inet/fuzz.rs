@@ -33,7 +33,7 @@ fn as_stranger(frame: &mut Vec<u8>, kind: u8) {
 }
 
 /// Corrects lengths and checksums, so that the damage gets past them.
-fn repair(frame: &mut [u8]) {
+pub fn repair(frame: &mut [u8]) {
     if frame.len() >= 54 && frame[12..14] == [0x86, 0xdd] {
         let mut packet = Ipv6Packet::new_unchecked(&mut frame[14..]);
         packet.set_payload_len(packet.as_ref().len() as u16 - 40);

@@ -3,9 +3,11 @@
 mod datagrams;
 mod dialogues;
 mod fuzz;
+mod leases;
 mod limits;
 mod members;
 mod network;
+mod routers;
 mod streams;
 mod transfer;
 mod wraps;
