@@ -182,6 +182,10 @@ fn boot(settings: Settings) -> Answer<(Rc<Container>, Rc<Thread>)> {
 
 fn start(settings: Settings, arguments: Vec<Vec<u8>>, mut streams: [Option<Rc<Open>>; 3]) -> Answer<Infallible> {
     let (container, thread) = boot(settings)?;
+    if net::awaits_lease() {
+        operator::serve();
+        net::await_lease();
+    }
     let (root, process, mut environment) = (&container.root, &thread.process, Vec::from_iter(settings.all("env")));
     let console = open_dentry(paths::find(root, b"/dev/console", true)?, O_RDWR)?;
     if settings.first("stdin").is_some() {

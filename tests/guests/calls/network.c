@@ -157,6 +157,27 @@ static void datagrams(void) {
     CASE(setsockopt(server, IPPROTO_IP, IP_MULTICAST_IF, &group.imr_interface, sizeof group.imr_interface));
     CASE(sendto(server, "all", 3, 0, (void *)&address, sizeof address));
     CASE(recv(server, text, sizeof text, 0));
+
+    struct ip_mreq_source own = {group.imr_multiaddr, group.imr_interface, group.imr_interface}, other = own;
+    other.imr_sourceaddr.s_addr = inet_addr("127.0.0.9");
+    CASE(setsockopt(server, IPPROTO_IP, IP_BLOCK_SOURCE, &own, sizeof own));
+    CASE(setsockopt(server, IPPROTO_IP, IP_ADD_SOURCE_MEMBERSHIP, &other, sizeof other));
+    CASE(sendto(server, "blocked", 7, 0, (void *)&address, sizeof address));
+    CASE(setsockopt(server, IPPROTO_IP, IP_UNBLOCK_SOURCE, &own, sizeof own));
+    CASE(setsockopt(server, IPPROTO_IP, IP_ADD_SOURCE_MEMBERSHIP, &other, sizeof other));
+    CASE(setsockopt(server, IPPROTO_IP, IP_ADD_SOURCE_MEMBERSHIP, &other, sizeof other));
+    CASE(setsockopt(server, IPPROTO_IP, IP_DROP_SOURCE_MEMBERSHIP, &own, sizeof own));
+    CASE(sendto(server, "other", 5, 0, (void *)&address, sizeof address));
+    CASE(setsockopt(server, IPPROTO_IP, IP_DROP_SOURCE_MEMBERSHIP, &other, sizeof other));
+    CASE(setsockopt(server, IPPROTO_IP, IP_BLOCK_SOURCE, &own, sizeof own));
+    struct group_source_req channel = {1};
+    struct sockaddr_in source = ip("127.0.0.1", 0);
+    memcpy(&channel.gsr_group, &address, sizeof address);
+    memcpy(&channel.gsr_source, &source, sizeof source);
+    CASE(setsockopt(server, IPPROTO_IP, MCAST_JOIN_SOURCE_GROUP, &channel, sizeof channel - 1));
+    CASE(setsockopt(server, IPPROTO_IP, MCAST_JOIN_SOURCE_GROUP, &channel, sizeof channel));
+    CASE(sendto(server, "wanted", 6, 0, (void *)&address, sizeof address));
+    CASE(recv(server, text, sizeof text, 0));
     close(server);
 }
 

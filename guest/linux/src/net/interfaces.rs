@@ -3,17 +3,21 @@
 use alloc::vec::Vec;
 use core::net::{IpAddr, Ipv4Addr};
 
+use linux_raw_sys::general::CAP_NET_ADMIN;
 use linux_raw_sys::ioctl::{
-    SIOCGIFADDR, SIOCGIFBRDADDR, SIOCGIFCONF, SIOCGIFDSTADDR, SIOCGIFFLAGS, SIOCGIFHWADDR, SIOCGIFINDEX, SIOCGIFMAP,
-    SIOCGIFMETRIC, SIOCGIFMTU, SIOCGIFNAME, SIOCGIFNETMASK, SIOCGIFTXQLEN, SIOCSIFFLAGS,
+    SIOCDARP, SIOCGARP, SIOCGIFADDR, SIOCGIFBRDADDR, SIOCGIFCONF, SIOCGIFDSTADDR, SIOCGIFFLAGS, SIOCGIFHWADDR,
+    SIOCGIFINDEX, SIOCGIFMAP, SIOCGIFMETRIC, SIOCGIFMTU, SIOCGIFNAME, SIOCGIFNETMASK, SIOCGIFTXQLEN, SIOCSARP,
+    SIOCSIFFLAGS,
 };
 use linux_raw_sys::net::AF_INET;
-use lockstep_inet::{Address, Counters, Device, Endpoint, LOOPBACK_MTU};
+use linux_raw_sys::netlink::{IFA_F_DEPRECATED, IFA_F_PERMANENT};
+use lockstep_inet::{Address, Counters, Device, Endpoint, Hop, LOOPBACK_MTU};
 
 use super::internet::address;
-use super::network::inspect;
-use crate::errno::{Answer, EADDRNOTAVAIL, ENODEV, ENOTTY, EOPNOTSUPP};
+use super::network::{call, inspect};
+use crate::errno::{Answer, EADDRNOTAVAIL, EINVAL, ENETUNREACH, ENODEV, ENOTTY, ENXIO, EOPNOTSUPP, EPFNOSUPPORT};
 use crate::memory::user;
+use crate::process::credentials;
 
 /// The packets that may wait for a device, for programs that ask.
 pub const QUEUE_LENGTH: u32 = 1000;
@@ -85,23 +89,34 @@ pub fn chosen(index: i32) -> Answer<Option<Device>> {
     (index != 0).then(|| numbered(index).map(|one| one.device)).transpose()
 }
 
-/// The default routes, and those to the card's networks.
+/// The card's routes.
 pub fn routes() -> Vec<Route> {
     let Some(card) = inspect(|stack| stack.interface().cloned()) else { return Vec::new() };
-    let gateways = card.gateway.map(IpAddr::V4).into_iter().chain(card.router.map(|(router, _)| router.into()));
-    let defaults = gateways.map(|ip| Route {
-        network: Address { ip, prefix: 0, expires_ns: 0 }.network(),
-        prefix: 0,
-        gateway: Some(ip),
-        source: None,
-    });
-    let direct = card.addresses.iter().map(|address| Route {
+    let default = card.gateway.map(|ip| Route { network: mask(0), prefix: 0, gateway: Some(ip.into()), source: None });
+    // An address from a router does not imply a route (RFC 5942).
+    let has_route = |own: &&Address| !matches!(own.ip, IpAddr::V6(ip) if !ip.is_unicast_link_local());
+    let direct = card.addresses.iter().filter(has_route).map(|address| Route {
         network: address.network(),
         prefix: address.prefix,
         gateway: None,
         source: Some(address.ip),
     });
-    defaults.chain(direct).collect()
+    let mut advertised = inspect(|stack| stack.advertised_routes().to_vec());
+    advertised.sort_by_key(|route| -route.preference);
+    let advertised = advertised.into_iter().map(|route| Route {
+        network: route.network.ip,
+        prefix: route.network.prefix,
+        gateway: route.router.map(IpAddr::V6),
+        source: None,
+    });
+    default.into_iter().chain(direct).chain(advertised).collect()
+}
+
+/// The `IFA_F_…` of one of the machine's addresses.
+pub fn address_flags(address: &Address) -> u8 {
+    let [preferred_s, valid_s] = inspect(|stack| stack.lifetimes(address));
+    let flag = |is_set: bool, flag: u32| if is_set { flag as u8 } else { 0 };
+    flag(valid_s == u32::MAX, IFA_F_PERMANENT) | flag(preferred_s == 0, IFA_F_DEPRECATED)
 }
 
 /// The mask of an IPv4 network.
@@ -137,12 +152,65 @@ impl Interface {
 const ENTRY: usize = 40;
 const NAME: usize = 16;
 
+/// The flags of a neighbour whose hardware address is known, and is permanent.
+const ATF_COM: u8 = 2;
+const ATF_PERM: u8 = 4;
+
+/// The `ATF_…` of a neighbour.
+pub fn neighbour_flags(ip: IpAddr, hardware: Option<[u8; 6]>) -> u8 {
+    if inspect(|stack| stack.is_permanent_neighbour(ip)) { ATF_COM | ATF_PERM } else { hardware.map_or(0, |_| ATF_COM) }
+}
+
+/// The requests of arp(7). A DHCP server sets an entry to reach a client that cannot answer ARP yet.
+fn control_neighbour(request: u32, argument: u64) -> Answer<()> {
+    /// The offsets in `struct arpreq`.
+    const HARDWARE: usize = 16;
+    const FLAGS: usize = 32;
+    const DEVICE: usize = 52;
+    if request != SIOCGARP {
+        credentials::require(CAP_NET_ADMIN)?;
+    }
+    let mut entry: [u8; DEVICE + NAME] = user::get(argument)?;
+    if entry[..2] != [AF_INET as u8, 0] {
+        return Err(EPFNOSUPPORT);
+    }
+    let (ip, flags) = (address::read(AF_INET, &entry[..HARDWARE])?.ip, entry[FLAGS]);
+    let is_on_link = || inspect(|stack| stack.route(ip)).is_ok_and(|route| route.hop == Hop::Neighbour(ip));
+    let device = match entry[DEVICE..].split(|&byte| byte == 0).next().unwrap_or_default() {
+        [] if request == SIOCGARP => return Err(ENODEV),
+        [] if is_on_link() => Device::Card,
+        [] => return Err(ENETUNREACH),
+        name => named(name)?.device,
+    };
+    // There is no proxy ARP.
+    if device != Device::Card || flags & !(ATF_COM | ATF_PERM) != 0 {
+        return Err(EOPNOTSUPP);
+    }
+    if request == SIOCSARP {
+        if flags == 0 || !matches!(entry[HARDWARE..], [0 | 1, 0, ..]) {
+            return Err(EINVAL);
+        }
+        let hardware = core::array::from_fn(|index| entry[HARDWARE + 2 + index]);
+        call(|stack| stack.set_neighbour(ip, hardware, flags & ATF_PERM != 0));
+        return Ok(());
+    }
+    let (_, hardware) = inspect(|stack| stack.neighbours().find(|(other, _)| *other == ip)).ok_or(ENXIO)?;
+    if request == SIOCDARP {
+        call(|stack| stack.forget_neighbour(ip));
+        return Ok(());
+    }
+    entry[HARDWARE..][..8].copy_from_slice(&[&[1, 0][..], &hardware.unwrap_or_default()].concat());
+    entry[FLAGS] = neighbour_flags(ip, hardware);
+    user::put(argument, entry)
+}
+
 /// `ioctl` of a socket.
 pub fn control(request: u32, argument: u64) -> Answer {
     fn sockaddr(ip: IpAddr) -> Vec<u8> {
         address::write(AF_INET, Endpoint { ip, port: 0 })
     }
     let value: fn(&Interface) -> Answer<Vec<u8>> = match request {
+        SIOCSARP | SIOCGARP | SIOCDARP => return control_neighbour(request, argument).map(|()| 0),
         SIOCGIFCONF => {
             let (room, to): (u64, u64) = user::get(argument)?;
             let entries = all().into_iter().filter_map(|one| Some(one.entry(&sockaddr(one.v4().ok()?.ip))));

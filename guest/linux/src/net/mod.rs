@@ -22,5 +22,5 @@ pub mod socket;
 pub mod unix;
 
 pub use network::{before_run, inspect, poll, sleep};
-pub use setup::{init, set_host_name, set_up, write_files};
+pub use setup::{await_lease, awaits_lease, init, set_host_name, set_up, write_files};
 pub use shutdown::shut_down;

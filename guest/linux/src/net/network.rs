@@ -8,10 +8,10 @@ use alloc::rc::{Rc, Weak};
 use alloc::vec::Vec;
 
 use lockstep_abi::time::RECENT_NS;
-use lockstep_inet::{Address, Card, Id, Link, Offload, Stack};
+use lockstep_inet::{Address, Card, Conflict, Id, Link, Offload, Stack};
 use lockstep_net::frames::Frames;
 use lockstep_runtime::single::Single;
-use lockstep_runtime::{gate, pv, safepoint, time};
+use lockstep_runtime::{gate, pv, report, safepoint, time};
 
 use super::internet::Internet;
 use super::netlink;
@@ -80,6 +80,8 @@ struct Network {
     addresses: Vec<Address>,
     /// Woken when they change.
     readdressed: Rc<WaitQueue>,
+    /// The conflict that was last reported.
+    conflict: Option<Conflict>,
     /// The scheduler's timer for the stack's deadline: its time and its key.
     timer: Option<(u64, (u64, u64))>,
 }
@@ -103,6 +105,7 @@ pub fn init() {
         sockets: Vec::new(),
         addresses: Vec::new(),
         readdressed: Rc::default(),
+        conflict: None,
         timer: None,
     });
 }
@@ -139,6 +142,18 @@ impl Network {
                 poll();
             };
             self.timer = due.map(|due| (due, sched::at(due, Timer::Call(Rc::new(expired)))));
+        }
+    }
+
+    fn report_conflict(&mut self) {
+        let conflict = self.stack.conflict();
+        if core::mem::replace(&mut self.conflict, conflict) != conflict
+            && let Some(Conflict { address, hardware }) = conflict
+        {
+            let other = hardware.map(|byte| alloc::format!("{byte:02x}")).join(":");
+            let is_own = self.stack.interface().is_some_and(|card| card.v4().is_some());
+            let action = if is_own { "defending it" } else { "declining its lease" };
+            report!("linux: the address {address} is in use by {other}; {action}");
         }
     }
 
@@ -219,6 +234,7 @@ pub fn poll() {
             safepoint();
         }
         while network.stack.expire() {
+            network.report_conflict();
             safepoint();
         }
         network.loop_back();

@@ -1,10 +1,11 @@
 //! Prepares the network for the first program: the card's address, the name servers, and the machine's own name.
 
 use alloc::format;
-use alloc::rc::Rc;
+use alloc::rc::{Rc, Weak};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::net::{IpAddr, Ipv4Addr};
+use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use linux_raw_sys::general::O_RDWR;
 use lockstep_inet::{Lease, Members, Protocol, lan};
@@ -13,9 +14,9 @@ use lockstep_runtime::{Args, report};
 
 use super::names;
 use super::network::{self, call, inspect};
-use crate::errno::{self, Answer, EBUSY, EEXIST, EINVAL, ENOENT};
+use crate::errno::{self, Answer, EBUSY, EEXIST, EFBIG, EINVAL, ENOENT};
 use crate::fs::files::{Open, Regular};
-use crate::fs::{Context, Dentry, mode};
+use crate::fs::{Change, Context, Dentry, Node, mode};
 use crate::memory::user;
 use crate::process::namespace;
 use crate::process::thread::Thread;
@@ -23,6 +24,10 @@ use crate::{clock, paths, sched};
 
 /// How long the program waits for a DHCP server. Servers take up to 3 s to check that an address is free.
 const DHCP_WAIT_S: u64 = 5;
+/// How much longer it waits on a LAN. After a power failure, the router may boot later than the hosts.
+const LAN_WAIT_S: u64 = 300;
+/// The most bytes of `/etc/hosts` that are read.
+const MAX_HOSTS_BYTES: u64 = 64 << 10;
 
 /// The addresses of lockstep's networks between VMs. A real network may use them too, but not with this router.
 const MEMBERS: Members = Members { network: Ipv4Addr::new(198, 18, 128, 0), prefix: 17, router: lan::GATEWAY };
@@ -37,6 +42,19 @@ struct Settings {
 }
 
 static SETTINGS: Single<Option<Settings>> = Single::new(None);
+/// The leased address that was last reported.
+static ADOPTED: Single<Option<Ipv4Addr>> = Single::new(None);
+/// Whether programs must not start yet.
+static AWAITS_LEASE: AtomicBool = AtomicBool::new(false);
+
+/// A line in a container's `/etc/hosts` that is to have the card's address.
+struct OwnName {
+    file: Weak<dyn Node>,
+    address: IpAddr,
+    name: String,
+}
+
+static OWN_NAMES: Single<Vec<OwnName>> = Single::new(Vec::new());
 
 fn values(args: &Args, name: &'static str) -> impl Iterator<Item = &'static str> + use<> {
     let settings = args.line().split_ascii_whitespace().take_while(|word| *word != "--");
@@ -88,14 +106,13 @@ pub fn init(args: &Args) {
             stack.set_members(MEMBERS);
         });
     }
-    super::internet::SHOWS_CLIENTS.store(args.setting("clients").is_some(), core::sync::atomic::Ordering::Relaxed);
+    super::internet::SHOWS_CLIENTS.store(args.setting("clients").is_some(), Relaxed);
     *SETTINGS.borrow_mut() = Some(Settings::new(args));
 }
 
 /// Must be called from the first thread while it is root, because it waits and writes to `/etc`.
 pub fn set_up(root: &Rc<Dentry>) -> Answer<()> {
     let settings = SETTINGS.borrow_mut().clone().unwrap_or_default();
-    let named = !settings.name_servers.is_empty();
     match settings.address {
         _ if inspect(|stack| stack.interface().is_none()) => {}
         Some(address) => {
@@ -108,14 +125,17 @@ pub fn set_up(root: &Rc<Dentry>) -> Answer<()> {
         }
         None => {
             call(|stack| stack.start_dhcp());
-            if let Some(lease) = wait_for_lease(Some(clock::now_ns() + DHCP_WAIT_S * 1_000_000_000)) {
-                adopt(&lease, named);
+            if let Some(lease) = next_lease(Some(DHCP_WAIT_S)) {
+                adopt(&lease);
+            } else if inspect(|stack| stack.lan().is_some()) {
+                report!("linux: no lease from a DHCP server yet; waiting for up to {LAN_WAIT_S} s");
+                AWAITS_LEASE.store(true, Relaxed);
             } else {
                 report!(
                     "linux: no DHCP server has answered in {DHCP_WAIT_S} s; starting without an IPv4 address (see ip=)"
                 );
-                Thread::kernel(Context::at(root), if named { adopt_later::<true> } else { adopt_later::<false> });
             }
+            Thread::kernel(Context::at(root), follow_leases);
         }
     }
     Ok(())
@@ -147,17 +167,34 @@ pub fn set_host_name(name: &[u8]) {
     warn("/etc/hostname", replace(b"/etc/hostname", &format!("{}\n", user::text(name))));
 }
 
-fn wait_for_lease(deadline_ns: Option<u64>) -> Option<Lease> {
-    let lease = || inspect(|stack| stack.lease().cloned());
+/// Whether [`await_lease`] would wait.
+pub fn awaits_lease() -> bool {
+    AWAITS_LEASE.load(Relaxed)
+}
+
+/// Waits until programs may start, because many look for their address only once. A signal ends the wait.
+pub fn await_lease() {
+    let _ = sched::wait(&[&network::readdressed()], None, || (!awaits_lease()).then_some(()));
+}
+
+/// Waits for a lease of another address than the adopted one.
+fn next_lease(timeout_s: Option<u64>) -> Option<Lease> {
+    let deadline_ns = timeout_s.map(|seconds| clock::now_ns() + seconds * 1_000_000_000);
+    let lease = || inspect(|stack| stack.lease().cloned()).filter(|it| *ADOPTED.borrow_mut() != Some(it.address));
     sched::wait(&[&network::readdressed()], deadline_ns, lease).ok().flatten()
 }
 
-/// `named`: the command line names the name servers.
-fn adopt(lease: &Lease, named: bool) {
-    report!("linux: the address is {}/{} (DHCP)", lease.address, lease.prefix);
-    if !named {
+fn adopt(lease: &Lease) {
+    *ADOPTED.borrow_mut() = Some(lease.address);
+    let is_named = SETTINGS.borrow_mut().as_ref().is_some_and(|settings| !settings.name_servers.is_empty());
+    if !is_named {
         use_name_servers_of(lease);
     }
+    // A write may wait for the disk, while another container adds its names.
+    let mut names = core::mem::take(&mut *OWN_NAMES.borrow_mut());
+    names.iter_mut().for_each(|name| warn("/etc/hosts", name.move_to(lease.address.into())));
+    OWN_NAMES.borrow_mut().append(&mut names);
+    report!("linux: the address is {}/{} (DHCP)", lease.address, lease.prefix);
 }
 
 fn use_name_servers_of(lease: &Lease) {
@@ -166,9 +203,17 @@ fn use_name_servers_of(lease: &Lease) {
     }
 }
 
-extern "C" fn adopt_later<const NAMED: bool>() -> ! {
-    if let Some(lease) = wait_for_lease(None) {
-        adopt(&lease, NAMED);
+extern "C" fn follow_leases() -> ! {
+    if awaits_lease() {
+        match next_lease(Some(LAN_WAIT_S)) {
+            Some(lease) => adopt(&lease),
+            None => report!("linux: still no lease; starting without an address on the LAN"),
+        }
+        AWAITS_LEASE.store(false, Relaxed);
+        network::readdressed().wake();
+    }
+    while let Some(lease) = next_lease(None) {
+        adopt(&lease);
     }
     sched::end_thread()
 }
@@ -197,10 +242,8 @@ fn add_own_names(neighbours: &[Vec<u8>], hosts: &[Vec<u8>]) -> Answer<()> {
     }
     let file = open(b"/etc/hosts")?;
     let size = file.file.size().unwrap_or(0);
-    let mut known = alloc::vec![0; size.min(64 << 10) as usize];
-    let length = known.len();
-    file.with_disk(Some(0), length, false, || file.read(Some(0), &mut known))?;
-    let known = user::text(&known);
+    let node = find(b"/etc/hosts")?.node.clone();
+    let known = user::text(&read_hosts(&file)?);
     let entry = |host: &Vec<u8>| user::text(host).split_once('=').map(|(name, address)| format!("{address}\t{name}\n"));
     let given: String = hosts.iter().filter_map(entry).collect();
     let has = |name: &str| {
@@ -211,15 +254,47 @@ fn add_own_names(neighbours: &[Vec<u8>], hosts: &[Vec<u8>]) -> Answer<()> {
     let card = inspect(|stack| Some(stack.interface()?.v4()?.ip));
     // The inner address never changes, and has no mapped ports.
     let inner = inspect(|stack| Some(IpAddr::V4(stack.lan()?.inner)));
-    let card = if namespace::current().opens_all_ports.get() { card.or(inner) } else { inner.or(card) };
-    let (address, host) = (card.unwrap_or(IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1))), names::HOST.get());
-    let own = [&host].into_iter().chain(neighbours.iter().filter(|name| **name != host));
-    let own = own.map(|name| (inner.filter(|_| *name != host).unwrap_or(address), user::text(name)));
-    let missing =
-        [(Ipv4Addr::LOCALHOST.into(), "localhost".into())].into_iter().chain(own).filter(|(_, name)| !has(name));
-    let text: String = missing.map(|(ip, name)| format!("{ip}\t{name}\n")).chain([given.clone()]).collect();
+    let (host, opens_all_ports) = (names::HOST.get(), namespace::current().opens_all_ports.get());
+    let mut text = String::from(if has("localhost") { "" } else { "127.0.0.1\tlocalhost\n" });
+    OWN_NAMES.borrow_mut().retain(|own| own.file.strong_count() > 0);
+    for name in [&host].into_iter().chain(neighbours.iter().filter(|name| **name != host)) {
+        let (fixed, name) = (inner.filter(|_| *name != host || !opens_all_ports), user::text(name));
+        if !has(&name) {
+            let address = fixed.or(card).or(inner).unwrap_or(Ipv4Addr::new(127, 0, 1, 1).into());
+            text += &format!("{address}\t{name}\n");
+            if fixed.is_none() {
+                OWN_NAMES.borrow_mut().push(OwnName { file: Rc::downgrade(&node), address, name });
+            }
+        }
+    }
+    text += &given;
     let separator = if known.is_empty() || known.ends_with('\n') { "" } else { "\n" };
     if text.is_empty() { Ok(()) } else { write(&file, size, &format!("{separator}{text}")) }
+}
+
+fn read_hosts(file: &Open) -> Answer<Vec<u8>> {
+    let length = file.file.size().unwrap_or(0).min(MAX_HOSTS_BYTES) as usize;
+    let mut bytes = alloc::vec![0; length];
+    file.with_disk(Some(0), length, false, || file.read(Some(0), &mut bytes))?;
+    Ok(bytes)
+}
+
+impl OwnName {
+    /// Changes its address, unless a program has changed the line.
+    fn move_to(&mut self, address: IpAddr) -> Answer<()> {
+        let Some(node) = self.file.upgrade().filter(|_| address != self.address) else { return Ok(()) };
+        if node.attributes().size > MAX_HOSTS_BYTES {
+            return Err(EFBIG);
+        }
+        let file = Open::new(Rc::new(Regular::new(&node).ok_or(EINVAL)?), O_RDWR);
+        let [old, new] = [self.address, address].map(|address| format!("{address}\t{}\n", self.name));
+        let text = String::from_utf8(read_hosts(&file)?).map_err(|_| EINVAL)?;
+        let text =
+            String::from_iter(text.split_inclusive('\n').map(|line| if line == old { new.as_str() } else { line }));
+        write(&file, 0, &text)?;
+        self.address = address;
+        node.change(Change { size: Some(text.len() as u64), modified_ns: Some(clock::wall_ns()), ..Change::default() })
+    }
 }
 
 fn allow(error: errno::Errno, harmless: errno::Errno) -> Answer<()> {

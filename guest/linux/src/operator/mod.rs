@@ -32,9 +32,14 @@ fn machine() -> Rc<Container> {
     MACHINE.borrow_mut().clone().expect("nothing is polled before `init`")
 }
 
-/// Begins to serve, when the first program has been loaded.
-pub fn begin() {
+/// Begins to serve the operator's commands.
+pub fn serve() {
     IS_READY.store(true, Relaxed);
+}
+
+/// Also begins the health checks, when the first program has been loaded.
+pub fn begin() {
+    serve();
     health::init();
 }
 

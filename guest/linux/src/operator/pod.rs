@@ -35,7 +35,7 @@ use crate::process::thread::Thread;
 use crate::sched::{self, WaitQueue};
 use crate::tty::labelled::Labelled;
 use crate::tty::line::{self, Stream};
-use crate::{clock, signal};
+use crate::{clock, net, signal};
 
 /// As in Docker, the pause before a restart doubles from the first to the last of these.
 const PAUSES_NS: [u64; 2] = [100_000_000, 60_000_000_000];
@@ -327,6 +327,7 @@ impl Member {
         container.namespace.memory_limit_mib.set(self.settings.number("memory"));
         let (own, check) = (container.clone(), Check::of(&container));
         let first = launch::spawn_first(&container, move |set_up| {
+            net::await_lease();
             let command = Command { arguments: self.settings.all("arg").collect(), ..Command::default() };
             let registers = set_up.and_then(|()| command.load(&own, streams)).map_err(fail)?;
             self.change(|status| status.phase = Phase::Running);

@@ -187,8 +187,13 @@ fn v6_addresses() -> String {
         for address in &one.addresses {
             let IpAddr::V6(ip) = address.ip else { continue };
             let scope = u8::from(ip.is_loopback()) << 4 | u8::from(ip.is_unicast_link_local()) << 5;
+            let flags = interfaces::address_flags(address);
             let (index, name) = (interfaces::index(one.device), interfaces::name(one.device));
-            text += &format!("{:032x} {index:02x} {:02x} {scope:02x} 80 {name:>8}\n", ip.to_bits(), address.prefix);
+            text += &format!(
+                "{:032x} {index:02x} {:02x} {scope:02x} {flags:02x} {name:>8}\n",
+                ip.to_bits(),
+                address.prefix
+            );
         }
     }
     text
@@ -198,7 +203,7 @@ fn neighbours() -> String {
     let all: Vec<_> = net::inspect(|stack| stack.neighbours().filter(|(ip, _)| ip.is_ipv4()).collect());
     let lines = all.into_iter().map(|(ip, hardware)| {
         let (flags, hardware) =
-            (2 * u8::from(hardware.is_some()), hardware.unwrap_or_default().map(|byte| format!("{byte:02x}")));
+            (interfaces::neighbour_flags(ip, hardware), hardware.unwrap_or_default().map(|byte| format!("{byte:02x}")));
         format!(
             "{ip:<16} 0x1         {flags:<#11x} {}     *        {}\n",
             hardware.join(":"),

@@ -160,7 +160,7 @@ pub fn getpeername(r: &mut Registers) -> Answer {
 
 pub fn setsockopt(r: &mut Registers) -> Answer {
     /// No option needs more bytes.
-    const LONGEST: usize = 256;
+    const LONGEST: usize = 264;
     let [descriptor, level, name, value, length, _] = r.arguments();
     let (_, socket) = get(descriptor)?;
     let length = usize::try_from(length as i32).map_err(|_| EINVAL)?;

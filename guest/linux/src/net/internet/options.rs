@@ -4,12 +4,14 @@ use alloc::vec::Vec;
 use core::net::{IpAddr, Ipv4Addr};
 
 use linux_raw_sys::net::{
-    AF_INET, AF_INET6, IP_ADD_MEMBERSHIP, IP_DROP_MEMBERSHIP, IP_MTU, IP_MULTICAST_IF, IP_PROTOCOL,
-    IPV6_ADD_MEMBERSHIP, IPV6_CHECKSUM, IPV6_DROP_MEMBERSHIP, IPV6_MTU, IPV6_MULTICAST_IF, IPV6_V6ONLY,
-    MCAST_JOIN_GROUP, MCAST_LEAVE_GROUP, SO_BINDTODEVICE, SO_BINDTOIFINDEX, SO_RCVBUF, SO_SNDBUF, SOL_ICMPV6, SOL_IP,
-    SOL_IPV6, SOL_RAW, SOL_SOCKET, SOL_TCP, TCP_CONGESTION, TCP_INFO, TCP_MAXSEG, TCP_QUICKACK, TCP_WINDOW_CLAMP,
+    AF_INET, AF_INET6, IP_ADD_MEMBERSHIP, IP_ADD_SOURCE_MEMBERSHIP, IP_BLOCK_SOURCE, IP_DROP_MEMBERSHIP,
+    IP_DROP_SOURCE_MEMBERSHIP, IP_MTU, IP_MULTICAST_IF, IP_PROTOCOL, IP_UNBLOCK_SOURCE, IPV6_ADD_MEMBERSHIP,
+    IPV6_CHECKSUM, IPV6_DROP_MEMBERSHIP, IPV6_MTU, IPV6_MULTICAST_IF, IPV6_V6ONLY, MCAST_BLOCK_SOURCE,
+    MCAST_JOIN_GROUP, MCAST_JOIN_SOURCE_GROUP, MCAST_LEAVE_GROUP, MCAST_LEAVE_SOURCE_GROUP, MCAST_UNBLOCK_SOURCE,
+    SO_BINDTODEVICE, SO_BINDTOIFINDEX, SO_RCVBUF, SO_SNDBUF, SOL_ICMPV6, SOL_IP, SOL_IPV6, SOL_RAW, SOL_SOCKET,
+    SOL_TCP, TCP_CONGESTION, TCP_INFO, TCP_MAXSEG, TCP_QUICKACK, TCP_WINDOW_CLAMP,
 };
-use lockstep_inet::{Algorithm, Device, Hop, MAX_BUFFER, Metrics, Options, State, Summary};
+use lockstep_inet::{Algorithm, Device, FilterMode, Hop, MAX_BUFFER, Metrics, Options, Stack, State, Summary};
 
 use super::{ICMP, Internet, address, errno};
 use crate::errno::{Answer, EADDRNOTAVAIL, EINVAL, ENODEV, ENOENT, ENOPROTOOPT, ENOTCONN, EPROTO};
@@ -53,6 +55,20 @@ fn change_group(socket: &Internet, joins: bool, group: IpAddr, device: Option<De
     call(|stack| if joins { stack.join(id, group, device) } else { stack.leave(id, group, device) }).map_err(errno)
 }
 
+/// Carries out the option `name`, which changes a group's source filter.
+fn change_source(socket: &Internet, name: u32, group: IpAddr, source: IpAddr, device: Option<Device>) -> Answer<()> {
+    if socket.base.is_stream() {
+        return Err(EPROTO);
+    }
+    let (id, device) = (socket.id, device.unwrap_or(Device::Card));
+    let excludes = matches!(name, IP_BLOCK_SOURCE | IP_UNBLOCK_SOURCE | MCAST_BLOCK_SOURCE | MCAST_UNBLOCK_SOURCE);
+    let mode = if excludes { FilterMode::Exclude } else { FilterMode::Include };
+    let adds =
+        matches!(name, IP_ADD_SOURCE_MEMBERSHIP | IP_BLOCK_SOURCE | MCAST_JOIN_SOURCE_GROUP | MCAST_BLOCK_SOURCE);
+    let change = if adds { Stack::add_source } else { Stack::remove_source };
+    call(|stack| change(stack, id, group, device, mode, source)).map_err(errno)
+}
+
 pub fn set(socket: &Internet, level: u32, name: u32, value: &[u8]) -> Answer<()> {
     const NO_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
     let configure = |change: &dyn Fn(&mut Options)| {
@@ -90,6 +106,18 @@ pub fn set(socket: &Internet, level: u32, name: u32, value: &[u8]) -> Answer<()>
             let family = if level == SOL_IP { AF_INET } else { AF_INET6 };
             let group = address::read(family, value.get(8..136).ok_or(EINVAL)?).map_err(|_| EADDRNOTAVAIL)?;
             change_group(socket, name == MCAST_JOIN_GROUP, group.ip, device(Some(value), NO_ADDRESS)?)
+        }
+        (SOL_IP, IP_ADD_SOURCE_MEMBERSHIP | IP_DROP_SOURCE_MEMBERSHIP | IP_BLOCK_SOURCE | IP_UNBLOCK_SOURCE) => {
+            change_source(socket, name, ip::<4>(value, 0)?, ip::<4>(value, 8)?, device(None, ip::<4>(value, 4)?)?)
+        }
+        (
+            SOL_IP | SOL_IPV6,
+            MCAST_JOIN_SOURCE_GROUP | MCAST_LEAVE_SOURCE_GROUP | MCAST_BLOCK_SOURCE | MCAST_UNBLOCK_SOURCE,
+        ) => {
+            let family = if level == SOL_IP { AF_INET } else { AF_INET6 };
+            let (group, source) = value.get(8..264).ok_or(EINVAL)?.split_at(128);
+            let [group, source] = [group, source].map(|bytes| address::read(family, bytes).map_err(|_| EADDRNOTAVAIL));
+            change_source(socket, name, group?.ip, source?.ip, device(Some(value), NO_ADDRESS)?)
         }
         (SOL_IP, IP_MULTICAST_IF) | (SOL_IPV6, IPV6_MULTICAST_IF) => {
             let device = match level {

@@ -5,11 +5,11 @@ use core::net::IpAddr;
 
 use linux_raw_sys::net::{AF_INET, AF_INET6};
 use linux_raw_sys::netlink::{
-    IFA_ADDRESS, IFA_BROADCAST, IFA_F_PERMANENT, IFA_LABEL, IFA_LOCAL, IFLA_ADDRESS, IFLA_BROADCAST, IFLA_IFNAME,
+    IFA_ADDRESS, IFA_BROADCAST, IFA_CACHEINFO, IFA_LABEL, IFA_LOCAL, IFLA_ADDRESS, IFLA_BROADCAST, IFLA_IFNAME,
     IFLA_MTU, IFLA_OPERSTATE, IFLA_STATS, IFLA_STATS64, IFLA_TXQLEN, NDA_DST, NDA_LLADDR, NUD_INCOMPLETE,
-    NUD_REACHABLE, RTM_DELADDR, RTM_GETADDR, RTM_GETLINK, RTM_GETNEIGH, RTM_GETQDISC, RTM_GETROUTE, RTM_GETRULE,
-    RTM_NEWADDR, RTM_NEWLINK, RTM_NEWNEIGH, RTM_NEWROUTE, RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR, RTN_BROADCAST,
-    RTN_LOCAL, RTN_UNICAST, RTPROT_BOOT, RTPROT_KERNEL, rt_class_t, rt_scope_t, rtattr_type_t,
+    NUD_PERMANENT, NUD_REACHABLE, RTM_DELADDR, RTM_GETADDR, RTM_GETLINK, RTM_GETNEIGH, RTM_GETQDISC, RTM_GETROUTE,
+    RTM_GETRULE, RTM_NEWADDR, RTM_NEWLINK, RTM_NEWNEIGH, RTM_NEWROUTE, RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR,
+    RTN_BROADCAST, RTN_LOCAL, RTN_UNICAST, RTPROT_BOOT, RTPROT_KERNEL, rt_class_t, rt_scope_t, rtattr_type_t,
 };
 use lockstep_inet::{Address, Counters, Device, Hop};
 
@@ -54,16 +54,21 @@ fn own_address(kind: u32, one: &Interface, address: &Address) -> Message {
         IpAddr::V6(ip) if ip.is_unicast_link_local() => rt_scope_t::RT_SCOPE_LINK,
         _ => rt_scope_t::RT_SCOPE_UNIVERSE,
     };
-    let flags = if address.expires_ns == u64::MAX { IFA_F_PERMANENT } else { 0 };
+    let flags = interfaces::address_flags(address);
+    let [preferred_s, valid_s] = inspect(|stack| stack.lifetimes(address));
     let (ip, v4) = (octets(address.ip), address.ip.is_ipv4());
     Message::new(
         kind,
-        &[&[family(address.ip) as u8, address.prefix, flags as u8, scope as u8], &index(one.device).to_le_bytes()],
+        &[&[family(address.ip) as u8, address.prefix, flags, scope as u8], &index(one.device).to_le_bytes()],
     )
     .with(IFA_ADDRESS as u32, &ip)
     .with_any(IFA_LOCAL as u32, v4.then_some(ip))
     .with_any(IFA_BROADCAST as u32, one.broadcast(address).map(octets))
     .with_any(IFA_LABEL as u32, v4.then(|| label(one.device)))
+    .with_any(
+        IFA_CACHEINFO as u32,
+        (preferred_s != u32::MAX).then(|| [preferred_s, valid_s, 0, 0].map(u32::to_le_bytes).concat()),
+    )
 }
 
 fn route(route: &Route, device: Device) -> Message {
@@ -111,7 +116,11 @@ fn look_up(request: &Request) -> Answer<Message> {
 }
 
 fn neighbour(ip: IpAddr, hardware: Option<[u8; 6]>) -> Message {
-    let state = if hardware.is_some() { NUD_REACHABLE } else { NUD_INCOMPLETE };
+    let state = match hardware {
+        Some(_) if inspect(|stack| stack.is_permanent_neighbour(ip)) => NUD_PERMANENT,
+        Some(_) => NUD_REACHABLE,
+        None => NUD_INCOMPLETE,
+    };
     let words = [family(ip), index(Device::Card), state | (RTN_UNICAST as u32) << 24].map(u32::to_le_bytes);
     Message::new(RTM_NEWNEIGH as u32, &[words.as_flattened()])
         .with(NDA_DST as u32, &octets(ip))
