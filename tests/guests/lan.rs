@@ -65,6 +65,9 @@ for line in device.makefile():
     device.send(f'{eval(line)}\\n'.encode())
 ";
 
+const DHCP_OPTIONS: &str =
+    "--no-daemon --conf-file=/dev/null --port=0 --leasefile-ro --no-ping --dhcp-range=10.9.0.77,10.9.0.77";
+
 /// A switch with this thread's network as the host 10.9.0.11, and a device at 10.9.0.1 and fe80::1.
 struct Lan(Site);
 
@@ -310,8 +313,7 @@ fn host_mode_opens_all_ports_of_one_service() {
     let (project, lan) = (project(""), Lan::new());
     let user = &project.0;
     let mut dhcp = Command::new("/usr/sbin/dnsmasq");
-    dhcp.args(["--no-daemon", "--conf-file=/dev/null", "--port=0", "--leasefile-ro", "--no-ping"]);
-    dhcp.arg("--dhcp-range=10.9.0.77,10.9.0.77");
+    dhcp.args(DHCP_OPTIONS.split(' '));
     let _dhcp = Process::start("dnsmasq", dhcp, Some(&lan.0.client())).unwrap();
     let hub = "hub: network_mode: host, command: nc -ll -p 80 -e echo hub, x-lockstep: {vm: hub}";
     let db = "db: command: nc -ll -p 81 -e echo db, x-lockstep: {vm: hub}";
@@ -330,6 +332,39 @@ fn host_mode_opens_all_ports_of_one_service() {
 
     define(user, &[hub, db, "web: deploy: {replicas: 0}"]);
     assert!(user.gets("compose up -d").0.contains("shop-web: removed"));
+}
+
+#[test]
+fn a_program_waits_for_a_late_lease_and_a_conflict_is_named() {
+    let lan = Lan::new();
+    let words = "run --detached --address dhcp --all-ports -- busybox sh -c".split(' ');
+    let guest = Process::lockstep("guest", None, words.chain(["nc -ll -p 7 -e echo $(hostname -i)"])).unwrap();
+    let control = guest.control().unwrap();
+    let fault = || {
+        let status = process::lockstep(["status", "--json", &control]).output().unwrap().stdout;
+        serde_json::from_slice::<serde_json::Value>(&status).unwrap()["address_fault"].take()
+    };
+    // The kernel serves this once the usual wait is over.
+    assert!(process::lockstep(["exec", &control, "--", "busybox", "true"]).status().unwrap().success());
+    assert_eq!(fault()["fault"], "no-lease");
+    let mut dhcp = Command::new("/usr/sbin/dnsmasq");
+    dhcp.args(DHCP_OPTIONS.split(' '));
+    let _dhcp = Process::start("dnsmasq", dhcp, Some(&lan.0.client())).unwrap();
+    eventually("it has a lease", || fault().is_null().then_some(()));
+    assert_eq!(lan.device(|| eventually("it listens", || tcp("10.9.0.77:7").ok())), "10.9.0.77");
+
+    process::run(&format!("ip -n {} address add 10.9.0.77/24 dev guests", lan.0.client())).unwrap();
+    lan.device(|| UdpSocket::bind("10.9.0.77:0").unwrap().send_to(b"?", "10.9.0.99:9").unwrap());
+    eventually("the conflict is named", || (fault()["address"] == "10.9.0.77").then_some(()));
+}
+
+#[test]
+fn a_guest_can_be_the_dhcp_server() {
+    let lan = Lan::new();
+    let words = format!("run --address 10.9.0.50 -p 10.9.0.50:67:67/udp -- /usr/sbin/dnsmasq -u root {DHCP_OPTIONS}");
+    let guest = Process::lockstep("guest", None, words.split(' ')).unwrap();
+    guest.hears("its range", |line| line.contains("IP range").then_some(())).unwrap();
+    process::run(&format!("ip netns exec {} busybox udhcpc -i guests -fnq -s /bin/true", lan.0.client())).unwrap();
 }
 
 #[test]

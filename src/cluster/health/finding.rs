@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use lockstep_hypervisor::status::address::AddressFault;
 use lockstep_hypervisor::status::space::Shortage;
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -142,6 +143,9 @@ pub enum Problem {
     ScheduledBackupOverdue { due: String, host: Option<String> },
     /// Expired snapshots could not be deleted several times in a row.
     RetentionFails { error: String },
+    /// The VM lacks its lease, or another machine has its address.
+    #[doc(hidden)]
+    LanAddress(AddressFault),
 }
 
 impl Finding {
@@ -159,6 +163,7 @@ impl Finding {
             | RunnerSilent { .. }
             | RunnerOnSickDisk { .. }
             | RunnerCutOff { .. }
+            | LanAddress(_)
             | Waits { .. }
             | Stalled { .. }
             | NoQuorum { .. }
@@ -324,6 +329,7 @@ impl fmt::Display for Problem {
             Unhealthy { vm } => write!(f, "it is unhealthy: its health check fails (lockstep logs {vm})"),
             FileSystemFull { volume } => write!(f, "its volume `{volume}` is full (lockstep volume resize {volume})"),
             NearlyFull(shortage) => shortage.fmt(f),
+            LanAddress(fault) => fault.fmt(f),
             NoBackup { advice: None } => f.write_str("it has no backup that could take over"),
             NoBackup { advice: Some(advice) } | Advice { advice } => f.write_str(advice),
             SafeMode { cause, remedy } => write!(f, "it runs in safe mode, which is slower: {cause}. {remedy}"),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use lockstep_arbiter::ensemble::Server;
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::status::address::AddressFault;
 use lockstep_hypervisor::status::details::{Details, PairStatus, SafeModeCause, SnapshotStatus};
 use lockstep_hypervisor::status::services::ServiceStatus;
 use lockstep_hypervisor::status::space::GuestMemory;
@@ -67,6 +68,8 @@ pub struct Observation {
     /// The own addresses of VMs.
     #[doc(hidden)]
     pub addresses: BTreeMap<String, std::net::Ipv4Addr>,
+    /// What is wrong with them.
+    pub(super) address_faults: BTreeMap<String, AddressFault>,
     /// The arbiters, by their addresses. Empty if only the replicas were asked.
     pub(super) arbiters: BTreeMap<String, ArbiterMode>,
     /// The storage nodes that answer.
@@ -122,6 +125,10 @@ impl Observation {
             safe_modes: details.iter().filter_map(|(vm, it)| Some((vm.clone(), it.safe_mode.clone()?))).collect(),
             services,
             addresses,
+            address_faults: details
+                .iter()
+                .filter_map(|(vm, it)| Some((vm.clone(), it.address_fault.clone()?)))
+                .collect(),
             snapshots: details.iter().filter_map(|(vm, it)| Some((vm.clone(), it.snapshots.clone()?))).collect(),
             memories: details.iter().filter_map(|(vm, it)| Some((vm.clone(), it.guest_memory.clone()?))).collect(),
             pairs: details.into_iter().map(|(vm, it)| (vm, it.pair)).collect(),

@@ -216,6 +216,16 @@ fn a_host_without_a_link_to_the_vms_lan_is_not_counted_on() {
 }
 
 #[test]
+fn a_vm_without_its_address_is_an_outage() {
+    let health = after(|seen| {
+        let fault = lockstep_hypervisor::status::address::AddressFault::NoLease;
+        seen.address_faults = seen.view.vms.keys().map(|vm| (vm.clone(), fault.clone())).collect();
+    });
+    says(&health, Severity::Outage, "it has no lease");
+    assert_eq!(serde_json::json!(health.findings[0])["fault"], "no-lease");
+}
+
+#[test]
 fn two_hosts_that_do_not_reach_each_other_need_the_third() {
     let health = after(|seen| seen.daemons.get_mut("a").unwrap().report.unreachable.push("c".into()));
     says(&health, Severity::Risk, "a: it does not reach c");

@@ -206,6 +206,7 @@ impl Case<'_> {
         problems.extend(status.filter(|it| it.guest == GuestState::Paused).map(|_| Problem::Paused { vm: vm() }));
         problems
             .extend(status.filter(|it| it.health == Some(Health::Unhealthy)).map(|_| Problem::Unhealthy { vm: vm() }));
+        problems.extend(self.seen.address_faults.get(self.name).cloned().map(Problem::LanAddress));
         problems.extend(self.services().iter().filter_map(services::problem));
         problems.extend(services::left_down(self.vm, self.services()));
         let full = disk.into_iter().flat_map(|disk| &disk.volumes).filter(|volume| volume.available_bytes == Some(0));

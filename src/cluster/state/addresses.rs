@@ -58,7 +58,7 @@ pub(crate) async fn announce(name: &str, vm: &Vm) -> std::io::Result<()> {
     let open = format!("with {} open{caution}", open_ports(&options));
     match timeout(LEASE_TIMEOUT, lease).await {
         Ok(ip) => print(&format!("{name}: at {ip}, {open}\n"))?,
-        Err(_) => note!("warning: no DHCP server has answered `{name}` yet. It keeps asking for an address, {open}"),
+        Err(_) => note!("warning: `{name}` has no lease yet, and waits up to 5 minutes for an address, {open}"),
     }
     Ok(())
 }

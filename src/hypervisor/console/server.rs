@@ -377,6 +377,7 @@ fn answer_status(shared: &Shared, out: &mut Vec<u8>) {
         snapshots: shared.control.snapshot_status(),
         has_lost_writes: shared.control.has_lost_writes(),
         address: shared.control.address(),
+        address_fault: shared.control.address_fault(),
         guest_memory: shared
             .console
             .guest_memory()

@@ -11,6 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::hold::HeldWrites;
 use crate::console_port::wire::{Answer, Command, Reader};
 use crate::status::Status;
+use crate::status::address::AddressFault;
 use crate::status::details::{PairStatus, SafeModeCause, SnapshotStatus};
 
 /// Answers requests about the machine. Its methods run on the server's thread and must not block.
@@ -43,6 +44,13 @@ pub trait ControlHandler: Send + Sync {
     fn address(&self) -> Option<std::net::Ipv4Addr> {
         None
     }
+
+    /// What is wrong with that address.
+    #[doc(hidden)]
+    fn address_fault(&self) -> Option<AddressFault> {
+        None
+    }
+
     /// Executes `command` for the client `requester`.
     fn command(&self, command: Command, requester: &Requester) -> Result<Pending, ControlError>;
     /// Takes a snapshot for the client `requester`. Returns the frames of a log that starts from it. If the last one is

@@ -30,6 +30,7 @@ use crate::keeper::{Keeper, Limits, Saved, Tap};
 use crate::migration::{VmHandle, snapshot};
 use crate::net::port::Port;
 use crate::net::user::tunnel;
+use crate::status::address::AddressFault;
 use crate::status::details::{PairStatus, SafeModeCause, SnapshotStatus};
 use crate::status::{GuestState, Health, Meter, Role, Status, VolumeStatus};
 
@@ -217,6 +218,7 @@ impl HostControl {
 
     /// Changes the status.
     pub fn update(&self, change: impl FnOnce(&mut Status)) {
+        self.follow_lease();
         let mut status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
         let peer = status.peer_control.clone();
         change(&mut status);
@@ -258,6 +260,13 @@ impl HostControl {
     /// The guest has ended without all of its writes.
     pub(super) fn report_lost_writes(&self) {
         self.has_lost_writes.store(true, SeqCst);
+    }
+
+    fn follow_lease(&self) {
+        let network = self.network.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        if let Some(lease) = network.and_then(|port| port.take_new_lease()) {
+            self.report(Event { what: What::Unknown, reason: Some(lease.to_string()), ..Event::default() });
+        }
     }
 
     /// Makes a new result of the health check an event, unless the other host runs the guest and does so.
@@ -485,6 +494,10 @@ impl ControlHandler for HostControl {
 
     fn address(&self) -> Option<std::net::Ipv4Addr> {
         self.network.lock().unwrap_or_else(PoisonError::into_inner).as_ref()?.address()
+    }
+
+    fn address_fault(&self) -> Option<AddressFault> {
+        self.network.lock().unwrap_or_else(PoisonError::into_inner).as_ref()?.address_fault()
     }
 
     fn has_lost_writes(&self) -> bool {

@@ -71,7 +71,7 @@ pub enum What {
     Healthy,
     /// This host has saved a recording.
     Recorded,
-    /// An event of a later version of this program.
+    /// Any other event, such as a new lease, which its `reason` describes; or one of a later version of this program.
     #[default]
     #[serde(other)]
     Unknown,
@@ -157,6 +157,7 @@ impl fmt::Display for Event {
             What::Unhealthy => f.write_str("unhealthy: its health check fails"),
             What::Healthy => f.write_str("healthy"),
             What::Recorded => write!(f, "saved {}: {reason}", self.recording.as_deref().unwrap_or("a recording")),
+            What::Unknown if self.reason.is_some() => f.write_str(reason),
             What::Unknown => f.write_str("an event that this version of lockstep does not know"),
         }
     }

@@ -12,6 +12,7 @@ const BROADCAST: [u8; 6] = [0xff; 6];
 const ARP: [u8; 2] = [0x08, 0x06];
 const RARP: [u8; 2] = [0x80, 0x35];
 const IPV4: [u8; 2] = [0x08, 0x00];
+const DHCP_PORTS: [u8; 4] = [0, 68, 0, 67];
 /// How an ARP packet for Ethernet and IPv4 begins (addresses of 6 and 4 bytes).
 const ARP_KIND: [u8; 6] = [0, 1, 8, 0, 6, 4];
 
@@ -63,6 +64,11 @@ impl Addresses {
                     }
                     self.arp_addresses.push(address);
                 }
+            }
+            // The guest asks for a new lease, so another machine may get its old address.
+            IPV4 if rest.len() >= 24 && rest[12..16] == [0; 4] && rest[20..24] == DHCP_PORTS => {
+                self.arp_addresses.clear();
+                self.source = None;
             }
             IPV4 if rest.len() >= 20 => self.source = address(&rest[12..16]).or(self.source),
             _ => {}
@@ -171,6 +177,13 @@ mod tests {
     fn no_address_yet_is_none() {
         let asking = learned(&[arp(1, [0; 4]), ip([0; 4])]);
         assert_eq!(asking.announcement().len(), 1, "RARP for the card alone");
+    }
+
+    #[test]
+    fn a_lost_lease_is_not_announced() {
+        let discover = [&ip([0; 4])[..], &DHCP_PORTS].concat();
+        let moved = learned(&[arp(1, [10, 0, 0, 2]), ip([10, 0, 0, 2]), discover, arp(1, [10, 0, 0, 3])]);
+        assert_eq!(moved, learned(&[arp(1, [10, 0, 0, 3])]));
     }
 
     #[test]

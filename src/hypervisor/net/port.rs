@@ -43,6 +43,7 @@ use super::user::switch::Switch;
 use super::wire::Wire;
 use crate::execution::{Disk, Network};
 use crate::status::NetStatus;
+use crate::status::address::{AddressFault, NewLease};
 
 /// Tells the vCPU thread that packets are waiting. `false`: the guest is computing, and the port must call the
 /// [`Reminder`] after a while.
@@ -204,6 +205,15 @@ impl Port {
     /// That address, if this host runs the guest.
     pub(crate) fn address(&self) -> Option<std::net::Ipv4Addr> {
         self.lan.get().filter(|_| self.state().live)?.address()
+    }
+
+    /// What is wrong with it.
+    pub(crate) fn address_fault(&self) -> Option<AddressFault> {
+        self.lan.get().filter(|_| self.state().live)?.address_fault()
+    }
+
+    pub(crate) fn take_new_lease(&self) -> Option<NewLease> {
+        self.lan.get()?.take_new_lease()
     }
 
     /// Sets what answers at the guest's `docker.sock`.

@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::address::AddressFault;
 use super::kernel::Kernel;
 use super::services::ServiceStatus;
 use super::space::GuestMemory;
@@ -31,6 +32,9 @@ pub struct Details {
     /// The guest's `--address` or its lease, if this host runs it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<std::net::Ipv4Addr>,
+    /// What is wrong with it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub address_fault: Option<AddressFault>,
     /// The guest's memory, if this host runs it and its kernel says.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub guest_memory: Option<GuestMemory>,

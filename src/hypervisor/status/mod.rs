@@ -7,6 +7,8 @@ use lockstep_replication::phase::Phase;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
+#[doc(hidden)]
+pub mod address;
 mod arbiter;
 mod backends;
 #[doc(hidden)]

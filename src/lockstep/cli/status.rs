@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::process::runtime;
+use lockstep_hypervisor::status::address::AddressFault;
 use lockstep_hypervisor::status::space::{GuestMemory, Shortage};
 use lockstep_hypervisor::units;
 use tokio::time::{MissedTickBehavior, interval};
@@ -44,6 +45,8 @@ struct Shown {
     /// Earlier releases do not say.
     backend: Option<String>,
     guest_memory: Option<GuestMemory>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    address_fault: Option<AddressFault>,
     #[serde(flatten)]
     pair: lockstep_hypervisor::status::details::PairStatus,
 }
@@ -57,6 +60,7 @@ impl std::fmt::Display for Shown {
         for shortage in Shortage::all(&self.status, self.guest_memory.as_ref()) {
             write!(f, "\n{:<14} {shortage}", "notice")?;
         }
+        self.address_fault.iter().try_for_each(|fault| write!(f, "\n{:<14} {fault}", "address"))?;
         self.backend.iter().try_for_each(|backend| write!(f, "\n{:<14} {backend}", "back end"))
     }
 }
@@ -83,6 +87,7 @@ pub fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
                     status,
                     backend: details.backend,
                     guest_memory: details.guest_memory,
+                    address_fault: details.address_fault,
                     pair: details.pair,
                 });
                 answered |= status.is_ok();

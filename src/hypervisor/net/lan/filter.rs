@@ -6,6 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use lockstep_inet::lan::is_inner;
 
+use super::address_watch::AddressWatch;
+
 /// With so many groups, all multicast passes.
 const MAX_GROUPS: usize = 1024;
 const ALL_NODES: [IpAddr; 2] =
@@ -58,13 +60,20 @@ fn report(frame: &[u8], is_v4: bool) -> Option<(IpAddr, bool)> {
 pub struct Filter {
     pub mac: [u8; 6],
     pub address: Option<Ipv4Addr>,
+    pub watch: AddressWatch,
     is_fixed: bool,
     groups: BTreeSet<IpAddr>,
 }
 
 impl Filter {
     pub fn new(mac: [u8; 6], fixed: Option<Ipv4Addr>) -> Self {
-        Filter { mac, address: fixed, is_fixed: fixed.is_some(), groups: ALL_NODES.into() }
+        Filter {
+            mac,
+            address: fixed,
+            watch: AddressWatch::default(),
+            is_fixed: fixed.is_some(),
+            groups: ALL_NODES.into(),
+        }
     }
 
     /// Also learns the guest's lease and its groups.
@@ -72,7 +81,12 @@ impl Filter {
         let source = match Frame::of(frame).filter(|_| frame[6..12] == self.mac) {
             None => return false,
             Some(Frame::Rarp) => return true,
-            Some(Frame::Arp { sender, .. }) => sender,
+            // A probe has no sender, whether the guest has an address or not.
+            Some(Frame::Arp { sender, .. }) if sender.is_unspecified() => return true,
+            Some(Frame::Arp { sender, .. }) => {
+                self.watch.follow_arp(frame);
+                sender
+            }
             Some(Frame::Ip { from, .. }) => {
                 match report(frame, from.is_ipv4()).filter(|_| self.groups.len() < MAX_GROUPS) {
                     Some((group, true)) => _ = self.groups.insert(group),
@@ -85,6 +99,7 @@ impl Filter {
         };
         if !self.is_fixed {
             self.address = Some(source).filter(|source| !source.is_unspecified());
+            self.watch.follow_lease(self.address);
         }
         self.address.is_none_or(|own| own == source)
     }
@@ -93,7 +108,10 @@ impl Filter {
         // The guest's own broadcasts come back if they leave through a macvlan device.
         match Frame::of(frame).filter(|_| frame[0] & 1 == 0 || frame[6..12] != self.mac) {
             None | Some(Frame::Rarp) => false,
-            Some(Frame::Arp { sender, target }) => sender == target || self.address.is_none_or(|own| own == target),
+            Some(Frame::Arp { sender, target }) => {
+                let answers_probe = target.is_unspecified();
+                sender == target || answers_probe || self.address.is_none_or(|own| own == target || own == sender)
+            }
             Some(Frame::Ip { to, .. }) => {
                 !to.is_multicast() || self.groups.contains(&to) || self.groups.len() == MAX_GROUPS
             }

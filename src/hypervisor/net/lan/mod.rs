@@ -17,12 +17,14 @@
 //! | `filter` | which frames may pass |
 //! | `muted` | which broadcasts the guest does not want |
 //! | `udp` | splits merged datagrams |
+//! | `address_watch` | the guest's leases and conflicts |
 //! | `flooded` | keeps the segments that reach a backup just before its takeover |
 //! | `host_link`, `host_route` | let the live host reach its own guest |
 //! | `macvlan` | lets the guest reach that host's containers |
 //! | `given` | names settings that come too late for a running guest |
 //! | `netlink` | configures devices and routes |
 
+mod address_watch;
 mod filter;
 pub(super) mod flooded;
 mod given;
@@ -60,6 +62,7 @@ use self::uplink::Uplink;
 use super::link::{Handle, LinkError, Medium, Sent};
 use super::port::lock;
 use super::tap::Tap;
+use crate::status::address::{AddressFault, NewLease};
 
 /// Time between two looks at the interface and at the host's route.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
@@ -155,6 +158,14 @@ impl Lan {
     /// The guest's address, as far as this host has seen it.
     pub(super) fn address(&self) -> Option<Ipv4Addr> {
         lock(&self.filter).as_ref()?.address
+    }
+
+    pub(super) fn address_fault(&self) -> Option<AddressFault> {
+        lock(&self.filter).as_ref().and_then(|filter| filter.watch.fault(filter.address))
+    }
+
+    pub(super) fn take_new_lease(&self) -> Option<NewLease> {
+        lock(&self.filter).as_mut()?.watch.new_lease.take()
     }
 
     /// Starts the thread that follows the interface, and keeps the host's route while it `may_send`. Both may wait for

@@ -157,7 +157,8 @@ impl Switch {
 
     /// The guest has sent packets from this address.
     pub fn learn_address(&self, address: Option<Ipv4Addr>) {
-        let bits = address.map_or(0, Ipv4Addr::to_bits);
+        // A guest that asks for a lease may keep using its address.
+        let Some(bits) = address.map(Ipv4Addr::to_bits) else { return };
         if self.learned.swap(bits, Relaxed) != bits && !lock(&self.inner).has_fixed_address {
             self.change(|state| state.address = address);
         }
