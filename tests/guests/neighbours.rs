@@ -49,6 +49,25 @@ fn the_service_beyond_its_memory_limit_is_killed_and_not_its_larger_neighbour() 
 }
 
 #[test]
+fn a_talkative_service_erases_only_its_own_output() {
+    let project = project("");
+    let user = &project.0;
+    define(user, &["db: volumes: [v:/v]", "web: volumes: [v:/v]"]);
+    user.gets("compose up -d");
+    // Its lines cross the ends of segments.
+    says(user, "db", "seq 60000 >/proc/1/fd/1; echo error >/proc/1/fd/2");
+    let logs = |options: &str| user.gets(&format!("compose logs --no-log-prefix {options}"));
+    let before = eventually("the output", || Some(logs("-t db")).filter(|(_, error)| error.ends_with("error\n")));
+    assert_eq!(before.0.lines().count(), 60_000);
+    says(user, "web", "(echo first; yes $(seq 300) | head -n 26000; echo last) >/proc/1/fd/1");
+    user.gets("compose stop");
+    assert!(logs("-t db") == before);
+    assert_eq!(logs("--tail 2 db"), ("60000\n".into(), "error\n".into()));
+    let flood = logs("web").0;
+    assert!(flood.starts_with("1 2 3 ") && flood.ends_with(" 300\nlast\n"));
+}
+
+#[test]
 fn oom_score_adj_counts_in_a_shared_vm_but_boots_none() {
     let project = project("");
     let (user, read) = (&project.0, "cat /proc/self/oom_score_adj /proc/1/oom_score_adj | xargs");

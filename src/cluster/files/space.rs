@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use lockstep_hypervisor::console::archive;
 use lockstep_hypervisor::console::stored::Segment;
 use lockstep_hypervisor::keeper::directory::Name;
 use lockstep_image::roots::{RootId, Roots};
@@ -104,6 +105,7 @@ impl Holder for AgentSpace {
             let newest = segments.iter().filter_map(segment_of).max();
             segments.retain(|file| segment_of(file) != newest);
             found.extend(segments);
+            found.extend(files_in(&directory, Kind::Output, archive::is_file));
         }
         found
     }

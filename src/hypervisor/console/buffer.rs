@@ -91,6 +91,8 @@ struct Inner {
     reported_peer: Option<String>,
     health: Option<Health>,
     services: Services,
+    /// Empty unless the guest is a pod.
+    container_names: Vec<String>,
     guest_memory: Option<GuestMemory>,
 }
 
@@ -125,6 +127,7 @@ impl ConsoleBuffer {
                 reported_peer: None,
                 health: None,
                 services: Services::default(),
+                container_names: Vec::new(),
                 guest_memory: None,
             }),
             waiting_bytes: AtomicUsize::new(0),
@@ -321,6 +324,7 @@ impl ConsoleBuffer {
         let has = |setting| boot.command_line.split(' ').take_while(|word| *word != "--").any(|word| word == setting);
         let mut inner = self.lock();
         (inner.takes_eof, inner.takes_exec) = (has("eof=1"), has("exec=1"));
+        inner.container_names = super::archive::containers(&boot.command_line);
         inner.is_stock = stock::is_stock(boot);
         inner.kernel = Some(Kernel::of(&boot.image));
     }
@@ -338,6 +342,21 @@ impl ConsoleBuffer {
     /// The files have all output that this host is to store.
     pub(super) fn note_stored(&self) {
         self.lock().stored_at_ns = Some(boot_clock_ns());
+    }
+
+    pub(super) fn container_names(&self) -> Vec<String> {
+        self.lock().container_names.clone()
+    }
+
+    /// The files end at this boot and position. A pod waits for them, or one container's flood could push the lines of
+    /// the others out of memory before they are stored.
+    pub(super) fn pace_by_files(&self, (boot, end): (u64, u64)) {
+        let mut inner = self.lock();
+        if !inner.container_names.is_empty() {
+            let position = if boot == inner.boot { end } else { 0 };
+            inner.pacing.stored(position, boot_clock_ns());
+            self.drained.notify_all();
+        }
     }
 
     pub(super) fn storing_status(&self) -> Option<StoringStatus> {

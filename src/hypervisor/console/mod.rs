@@ -12,6 +12,8 @@
 //! host where it stopped on the old one. [`history`], [`input`] and [`session`] do no I/O; [`buffer`] synchronises the
 //! threads; [`server`] and [`client`] transfer the bytes.
 
+#[doc(hidden)]
+pub mod archive;
 pub mod buffer;
 pub mod client;
 mod dial;

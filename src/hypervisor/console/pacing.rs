@@ -32,6 +32,7 @@ pub(super) struct Pacing {
     /// The clients that report their position, by their session.
     clients: BTreeMap<u64, Progress>,
     go_live: Progress,
+    files: Option<Progress>,
 }
 
 impl Pacing {
@@ -49,6 +50,11 @@ impl Pacing {
         }
     }
 
+    /// The files have the output up to `position`. A disk that fails or hangs is given up as a client is.
+    pub fn stored(&mut self, position: u64, now_ns: u64) {
+        self.files = Some(Progress { position, at_ns: now_ns });
+    }
+
     /// A client is gone.
     pub fn forget(&mut self, session: u64) {
         self.clients.remove(&session);
@@ -56,7 +62,8 @@ impl Pacing {
 
     /// Whether a guest that has written up to `produced` must wait.
     pub fn must_wait(&self, produced: u64, released: u64, now_ns: u64) -> bool {
-        let clients = self.clients.values().filter(|client| client.is_recent(now_ns)).map(|client| client.position);
+        let readers = self.clients.values().chain(&self.files);
+        let clients = readers.filter(|client| client.is_recent(now_ns)).map(|client| client.position);
         let slowest = clients.chain(self.local).fold(released, u64::min);
         let is_unseen = self.local.is_none() && self.clients.is_empty() && self.go_live.is_recent(now_ns);
         produced - slowest > WINDOW || is_unseen && produced.saturating_sub(self.go_live.position) > HEAD_START
@@ -80,6 +87,10 @@ mod tests {
         assert!(pacing.must_wait(far, far, PATIENCE_NS + 1));
         pacing.report(7, 0, far, 2 * PATIENCE_NS);
         assert!(!pacing.must_wait(far, far, 2 * PATIENCE_NS), "it lives, but takes nothing");
+
+        pacing.stored(0, 2 * PATIENCE_NS);
+        assert!(pacing.must_wait(far, far, 2 * PATIENCE_NS));
+        assert!(!pacing.must_wait(far, far, 3 * PATIENCE_NS), "the disk hangs");
 
         pacing.local = Some(0);
         assert!(pacing.must_wait(far, far, u64::MAX));

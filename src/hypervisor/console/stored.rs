@@ -17,6 +17,7 @@ use std::time::Duration;
 use lockstep_abi::streams::{ERROR, HEADER_BYTES};
 use lockstep_machine::machine::interface::Stream;
 
+use super::archive::{Batch, Verified};
 use super::buffer::ConsoleBuffer;
 use super::times::Times;
 
@@ -34,6 +35,8 @@ const TIMES: &str = ".times";
 const KEPT_SEGMENTS: usize = 64;
 /// The time between two looks at the console.
 const PAUSE: Duration = Duration::from_millis(100);
+/// The same while the guest writes much, and may be waiting for the files.
+const BUSY_PAUSE: Duration = Duration::from_millis(10);
 /// Readers ask the console when the files have not been up to date for this long.
 pub(super) const STUCK_AFTER_NS: u64 = 1_000_000_000;
 /// How long the end of a replica waits for its last output to be stored. The disk may hang.
@@ -115,11 +118,13 @@ impl Segment {
 }
 
 /// Writes segments.
+#[derive(Default)]
 struct Writer {
     directory: PathBuf,
     /// The newest segment and its times, and the boot and position at which it ends.
     file: Option<[File; 2]>,
     end: (u64, u64),
+    verified: Verified,
 }
 
 impl Writer {
@@ -131,17 +136,43 @@ impl Writer {
             // After an error, a new segment follows.
             let [mut file, mut times] = match self.file.take().filter(|_| continues) {
                 Some(file) => file,
-                None => self.begin(Segment { boot: piece.boot, start: piece.position })?,
+                None => self.begin(Segment { boot: piece.boot, start: piece.position }, &console.container_names())?,
             };
             let header = piece.bytes.len() as u32 | if piece.stream == Stream::Error { ERROR } else { 0 };
             times.write_all(&console.times_of(&piece).to_bytes())?;
             file.write_all(&[&header.to_le_bytes()[..], &piece.bytes].concat())?;
             (self.file, self.end) = (Some([file, times]), (piece.boot, piece.end()));
+            console.pace_by_files(self.end);
         }
+        console.pace_by_files(self.end);
         Ok(())
     }
 
-    fn begin(&self, segment: Segment) -> io::Result<[File; 2]> {
+    /// Moves the lines that begin in a segment to the files of their containers.
+    fn archive(&mut self, segment: Segment, containers: &[String]) -> io::Result<()> {
+        // The agent may have deleted a file to make room.
+        let read = |name: String| fs::read(self.directory.join(name)).unwrap_or_default();
+        let mut pieces = segment.pieces(&read(segment.name()));
+        if let Some(start) = pieces.last().filter(|last| !last.bytes.ends_with(b"\n")).map(Piece::end) {
+            let next = Segment { start, ..segment };
+            for mut piece in next.pieces(&read(next.name())) {
+                let end = piece.bytes.iter().position(|byte| *byte == b'\n');
+                piece.bytes.truncate(end.map_or(usize::MAX, |at| at + 1));
+                pieces.push(piece);
+                if end.is_some() {
+                    break;
+                }
+            }
+        }
+        let (mut batch, times) = (Batch::new(containers), Times::from_bytes(&read(segment.times_name())));
+        for same in pieces.chunk_by(|one, next| one.stream == next.stream) {
+            let output = Vec::from_iter(same.iter().map(|piece| &piece.bytes[..])).concat();
+            batch.add((segment.boot, same[0].position), same[0].stream, &output, &times);
+        }
+        batch.store(&self.directory, &mut self.verified)
+    }
+
+    fn begin(&mut self, segment: Segment, containers: &[String]) -> io::Result<[File; 2]> {
         fs::create_dir_all(&self.directory)?;
         let mut others = BTreeMap::<Segment, Vec<PathBuf>>::new();
         for entry in fs::read_dir(&self.directory)?.flatten() {
@@ -149,7 +180,15 @@ impl Writer {
                 others.entry(other).or_default().push(entry.path());
             }
         }
-        others.values().rev().skip(KEPT_SEGMENTS - 1).flatten().try_for_each(fs::remove_file)?;
+        for (old, files) in others.iter().take(others.len().saturating_sub(KEPT_SEGMENTS - 1)) {
+            // On a full disk, the newest output matters more.
+            if !containers.is_empty()
+                && let Err(error) = self.archive(*old, containers)
+            {
+                tracing::warn!(%error, "cannot keep the services' older output");
+            }
+            files.iter().try_for_each(fs::remove_file)?;
+        }
         let create =
             |name| File::options().write(true).create(true).truncate(true).mode(0o600).open(self.directory.join(name));
         Ok([create(segment.name())?, create(segment.times_name())?])
@@ -171,10 +210,10 @@ impl Storing {
         console.note_stored();
         let store = move || {
             let _runs = runs;
-            let (mut writer, mut has_failed) = (Writer { directory, file: None, end: (0, 0) }, false);
-            let mut was_live = false;
+            let (mut writer, mut has_failed) = (Writer { directory, ..Writer::default() }, false);
+            let (mut was_live, mut pause) = (false, PAUSE);
             loop {
-                let end = finished.recv_timeout(PAUSE);
+                let (end, before) = (finished.recv_timeout(pause), writer.end.1);
                 let is_live = console.is_live();
                 if is_live || was_live || end == Ok(true) {
                     let written = writer.catch_up(&console);
@@ -187,6 +226,7 @@ impl Storing {
                     console.note_stored();
                 }
                 was_live = is_live;
+                pause = if writer.end.1.abs_diff(before) < SEGMENT_BYTES { PAUSE } else { BUSY_PAUSE };
                 if end != Err(RecvTimeoutError::Timeout) {
                     return;
                 }
@@ -216,7 +256,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let console = ConsoleBuffer::new("vm", "host", 1 << 20);
         console.set_boot(7);
-        let mut writer = Writer { directory: directory.path().into(), file: None, end: (0, 0) };
+        let mut writer = Writer { directory: directory.path().into(), ..Writer::default() };
         let streams = [Stream::Output, Stream::Error];
         for entry in 0..200 {
             console.write_replayed(entry, streams[entry as usize % 2], &[entry as u8; 100_000]);

@@ -1,6 +1,7 @@
 //! Reads a VM's output from all agents, and merges it: each host has [stored](lockstep_hypervisor::console::stored) what
 //! it knew while it ran the guest.
 
+mod archived;
 mod container;
 pub mod show;
 mod unstored;

@@ -5,11 +5,12 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::ensure;
 use chrono::{DateTime, Local, NaiveDate, NaiveDateTime};
-use lockstep_hypervisor::console::stored::Piece;
+use lockstep_hypervisor::console::stored::{Piece, Segment};
 use lockstep_hypervisor::output;
 use lockstep_machine::machine::interface::Stream;
 use lockstep_machine::os::clock::wall_clock_ns;
 
+use super::archived::Archived;
 use super::container::Filter;
 use super::{Listing, Reader};
 use crate::operations::orders::Managed;
@@ -123,13 +124,14 @@ pub struct Printer<'a> {
     /// Standard output and standard error.
     streams: [Lines; 2],
     filter: Option<Filter>,
+    archived: Archived,
 }
 
 impl<'a> Printer<'a> {
     /// One that has printed nothing yet.
     pub fn new(showing: &'a Showing) -> Self {
         let filter = showing.container.as_ref().map(|container| Filter::new(container, showing.tail));
-        Printer { showing, end: None, streams: Default::default(), filter }
+        Printer { showing, end: None, streams: Default::default(), filter, archived: Archived::default() }
     }
 
     /// Prints pieces. `reader` is the one that has just read them.
@@ -139,19 +141,37 @@ impl<'a> Printer<'a> {
             if self.end.is_some_and(|end| end != (piece.boot, piece.position)) {
                 self.end_lines()?;
             }
-            if piece.position > expected {
+            if piece.position > expected && self.filter.is_some() {
+                note!("{}some output may be missing here", self.showing.prefix);
+            } else if piece.position > expected {
                 note!("{}{} bytes of output are missing here", self.showing.prefix, piece.position - expected);
             }
+            self.print_archived((piece.boot, piece.position))?;
             self.end = Some((piece.boot, piece.end()));
             let (stream, mut position) = (usize::from(piece.stream == Stream::Error), piece.position);
             for line in piece.bytes.split_inclusive(|byte| *byte == b'\n') {
                 let wall_ns = || reader?.time_at(piece.boot, position);
                 match &mut self.filter {
-                    Some(filter) => filter.add(stream, line, wall_ns),
+                    Some(filter) => filter.add(stream, line, (piece.boot, position + line.len() as u64), wall_ns),
                     None => self.streams[stream].add(self.showing, line, wall_ns),
                 }
                 position += line.len() as u64;
             }
+            self.flush()?;
+        }
+        Ok(())
+    }
+
+    /// Whether output before or among these next pieces is in no segment.
+    fn has_gap(&self, pieces: &[Piece]) -> bool {
+        let mut end = self.end;
+        pieces.iter().any(|piece| end.replace((piece.boot, piece.end())) != Some((piece.boot, piece.position)))
+    }
+
+    /// Prints a container's archived lines up to this boot and position.
+    fn print_archived(&mut self, end: (u64, u64)) -> anyhow::Result<()> {
+        while let Some(run) = self.archived.pop_before(end) {
+            self.filter.iter_mut().for_each(|filter| filter.add_run(&run));
             self.flush()?;
         }
         Ok(())
@@ -223,10 +243,25 @@ pub(crate) async fn show_until(
         let follows = showing.follows && (is_updated || !is_over);
         match reader.next(&listing).await {
             Ok(Some(pieces)) => {
+                if let Some(container) = &showing.container
+                    && printer.has_gap(&pieces)
+                {
+                    printer.archived.update(&listing, name, container).await;
+                }
                 printer.print(pieces, Some(&reader))?;
                 continue;
             }
-            Ok(None) if !follows => return printer.end_tail().and_then(|()| printer.end_lines()),
+            Ok(None) if !follows => {
+                // During a flood, all listed segments may be gone before they are read.
+                let reached = Segment { boot: reader.end.0, start: reader.end.1 }.group();
+                if let Some(container) = &showing.container
+                    && listing.groups.keys().next_back() > Some(&reached)
+                {
+                    printer.archived.update(&listing, name, container).await;
+                }
+                printer.print_archived((u64::MAX, 0))?;
+                return printer.end_tail().and_then(|()| printer.end_lines());
+            }
             Ok(None) => printer.end_tail()?,
             Err(error) if !follows => return Err(error.into()),
             // A host may just have died.
