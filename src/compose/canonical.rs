@@ -270,10 +270,11 @@ fn healthcheck(check: &Healthcheck) -> Value {
     }))
 }
 
-fn protection(Service { protection, address, .. }: &Service) -> Value {
+fn protection(Service { protection, address, socket_shows_all, .. }: &Service) -> Value {
     compact(json!({
         "address": address.as_ref().map(ToString::to_string),
         "backups": protection.backups,
+        "docker_socket": socket_shows_all.map(|all| if all { "all" } else { "networks" }),
         "log_quorum": protection.log_quorum,
         "timeout": protection.timeout.map(format_duration),
         "cpu": protection.cpu,

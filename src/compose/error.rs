@@ -1,7 +1,7 @@
 //! Refusals and warnings. They are collected, so that one run shows all of them.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// What all files of a project may expand to, through aliases, variables, `extends` and `include`.
@@ -84,6 +84,7 @@ fn one_line(text: &str) -> String {
 pub(crate) struct Report {
     errors: RefCell<BTreeSet<Problem>>,
     warnings: RefCell<BTreeSet<Problem>>,
+    notices: RefCell<BTreeSet<Problem>>,
     causes: RefCell<BTreeSet<Problem>>,
     spent_bytes: Cell<usize>,
     suggestions: Cell<usize>,
@@ -96,6 +97,17 @@ impl Report {
 
     pub fn warn(&self, problem: Problem) {
         add(&self.warnings, problem);
+    }
+
+    /// A warning that asks for no action.
+    pub fn notice(&self, problem: Problem) {
+        add(&self.notices, problem.clone());
+        self.warn(problem);
+    }
+
+    /// Those warnings, each with its text without the file and line.
+    pub fn notices(&self) -> BTreeMap<String, String> {
+        self.notices.borrow().iter().map(|problem| (problem.to_string(), problem.message.clone())).collect()
     }
 
     /// A warning that is also shown with a refusal, because it is the likely cause.

@@ -43,6 +43,11 @@ impl<'a> Field<'a> {
         self.report.warn(self.problem(message));
     }
 
+    /// A warning that asks for no action, so `up` gives it only once.
+    pub fn notice(&self, message: impl Display) {
+        self.report.notice(self.problem(message));
+    }
+
     /// Accounts for a copy that this value causes.
     pub fn spend(&self, bytes: usize) -> Option<()> {
         self.report.spend(bytes).map_err(|message| self.refuse(message)).ok()

@@ -37,6 +37,10 @@ pub(crate) fn read(project: &mut Project, fields: &BTreeMap<&str, Field<'_>>) {
         service.protection.vm.is_none() && service.container_name.is_none() && !is_follower
     };
     for (name, service) in &project.services {
+        if service.oom_score_adj.is_some() && !groups.iter().any(|group| group.services.contains(name)) {
+            let why = "no effect: it ranks the services of a shared VM, and this one has its own memory";
+            fields[name.as_str()].get("oom_score_adj").inspect(|key| key.notice(why));
+        }
         let other = service.protection.vm.as_ref().and_then(|vm| project.services.get(vm));
         if let Some(other) = other.filter(|other| is_named_after(other)) {
             refuse(name, "x-lockstep", format!("the service `{}` has the VM of that name", other.name));

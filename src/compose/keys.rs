@@ -5,6 +5,9 @@ use crate::node::Value;
 use crate::table::{Row, TABLE, Verdict};
 use crate::yaml::{NO_BREAK_ADVICE, NO_BREAK_SPACE};
 
+pub(crate) const SERIAL_ADVICE: &str = "For Zigbee or Z-Wave, use a coordinator on the network, or share the serial \
+                                        device with ser2net, and give the program its address (`tcp://HOST:PORT`)";
+
 /// Whether an enabled service needs the part that is checked. If not, only unknown keys are refused.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Use {
@@ -43,11 +46,27 @@ fn check_key(key: &str, field: &Field<'_>, place: &str, usage: Use) {
         _ if usage == Use::Unused || is_empty(field) => {}
         // Templates write these with variables that are not set.
         _ if key == "driver_opts" && field.is_map() && field.entries().all(|(_, option)| is_empty(&option)) => {}
-        Verdict::Warning => field.warn(format!("ignored: {text}")),
-        Verdict::Only(values) if is_one_of(field, values) => field.warn("ignored: this value changes nothing"),
+        Verdict::Warning => field.notice(format!("ignored: {text}")),
+        Verdict::Only(values) if is_one_of(field, values) => field.notice("ignored: this value changes nothing"),
         Verdict::Only(values) => field.refuse(format!("only `{}` is supported: {text}", values.join("` or `"))),
+        Verdict::Refused if key == "devices" && has_serial_device(field) => {
+            field.refuse(format!("not supported: {text}. {SERIAL_ADVICE}"))
+        }
         Verdict::Refused => field.refuse(format!("not supported: {text}")),
     }
+}
+
+/// Whether a path, or a mapping of two, names a serial device. The last two are the usual names in udev rules.
+pub(crate) fn is_serial(text: &str) -> bool {
+    let names = ["ttyUSB", "ttyACM", "ttyAMA", "ttyS", "serial", "zigbee", "zwave"];
+    text.split(':')
+        .filter_map(|path| path.strip_prefix("/dev/"))
+        .any(|it| names.iter().any(|name| it.starts_with(name)))
+}
+
+fn has_serial_device(devices: &Field<'_>) -> bool {
+    let Value::List(items) = &devices.node.value else { return false };
+    items.iter().filter_map(|item| item.get("source").unwrap_or(item).text()).any(is_serial)
 }
 
 fn unknown(key: &str, field: &Field<'_>, place: &str) {

@@ -43,15 +43,15 @@ pub(crate) fn macvlan(network: &Field<'_>) -> Option<Macvlan> {
     let name = driver.as_ref().and_then(Field::text).map(str::to_lowercase);
     match (name.as_deref(), driver) {
         (Some("macvlan"), _) => return Some(read_macvlan(network)),
-        (Some("bridge" | "overlay"), Some(driver)) => driver.warn("ignored: this value changes nothing"),
+        (Some("bridge" | "overlay"), Some(driver)) => driver.notice("ignored: this value changes nothing"),
         (Some(_), Some(driver)) => driver.refuse("only `bridge`, `overlay` or `macvlan` is supported"),
         _ => {}
     }
     given(network, "ipam")
-        .inspect(|ipam| ipam.warn("ignored: services have addresses in 198.18.128.0/17; use their names"));
+        .inspect(|ipam| ipam.notice("ignored: services have addresses in 198.18.128.0/17; use their names"));
     for (key, option) in given(network, "driver_opts").iter().flat_map(Field::entries).filter(|(_, it)| !is_empty(it)) {
         match key.strip_prefix("com.docker.network.") {
-            Some("bridge.name" | "driver.mtu") => option.warn("ignored: the network has no device on the hosts"),
+            Some("bridge.name" | "driver.mtu") => option.notice("ignored: the network has no device on the hosts"),
             _ => option.refuse("not supported: the network has no device on the hosts; remove it"),
         }
     }
@@ -77,11 +77,11 @@ fn read_macvlan(network: &Field<'_>) -> Macvlan {
     for pool in network.section("ipam").iter().flat_map(|ipam| ipam.list("config")) {
         for key in ["ip_range", "aux_addresses"] {
             given(&pool, key)
-                .inspect(|it| it.warn("ignored: a service without `ipv4_address` asks the LAN's DHCP server"));
+                .inspect(|it| it.notice("ignored: a service without `ipv4_address` asks the LAN's DHCP server"));
         }
         let Some(subnet) = pool.require("subnet") else { continue };
         if subnet.node.text().is_some_and(|text| text.contains(':')) {
-            subnet.warn("ignored: IPv6 addresses come from the LAN's router");
+            subnet.notice("ignored: IPv6 addresses come from the LAN's router");
             continue;
         }
         macvlan.subnets.extend(subnet.parse("a subnet such as `192.168.1.0/24`", |text| {
@@ -159,14 +159,14 @@ pub(crate) fn read(field: &Field<'_>, service: &mut Service, networks: &BTreeMap
             own.refuse("the service needs a network of its own that is not `internal`")
         }
         None if address.ip.is_none() && !service.is_in_host_mode => {
-            field.warn("without `ipv4_address`, its address in the `macvlan` network comes from DHCP")
+            field.notice("without `ipv4_address`, its address in the `macvlan` network comes from DHCP")
         }
         _ => {}
     }
     if let Some(ports) =
         given(field, "ports").filter(|_| service.is_in_host_mode || joined.all(|it| it.macvlan.is_some()))
     {
-        ports.warn("ignored, as in Docker: all ports of the service are open at its address");
+        ports.notice("ignored, as in Docker: all ports of the service are open at its address");
         service.ports.clear();
     }
 }

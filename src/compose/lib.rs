@@ -54,8 +54,9 @@ pub use source::Source;
 pub fn load(source: &Source) -> Result<Project, Error> {
     let report = Report::default();
     let project = project::read(source, &report);
+    let notices = report.notices();
     let (project, warnings) = report.finish(project)?;
-    Ok(Project { warnings, ..project })
+    Ok(Project { warnings, notices, ..project })
 }
 
 /// The name of a project, even of one that [`load`] refuses. If an option or variable gives it, no file is needed.

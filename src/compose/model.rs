@@ -39,6 +39,9 @@ pub struct Project {
     pub snapshots: Option<ScheduleSettings>,
     /// What was accepted, but is not carried out as written. Each is one line.
     pub warnings: Vec<String>,
+    /// Those of them that ask for no action, each with a text that stays the same when its line moves.
+    #[doc(hidden)]
+    pub notices: BTreeMap<String, String>,
 }
 
 /// Two or more services that share a VM.
@@ -139,6 +142,9 @@ pub struct Service {
     /// The paths at which it mounts `docker.sock`.
     #[doc(hidden)]
     pub docker_sockets: Vec<String>,
+    /// `x-lockstep.docker_socket`: whether they show all services of the cluster, or only those of its networks.
+    #[doc(hidden)]
+    pub socket_shows_all: Option<bool>,
     /// Its `labels`.
     #[doc(hidden)]
     pub labels: BTreeMap<String, String>,

@@ -7,6 +7,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use crate::field::Field;
+use crate::keys::{SERIAL_ADVICE, is_serial};
 use crate::model::Declared;
 use crate::resources::{Bind, Found, Resources};
 use crate::{FileMount, FileSource, Service, VolumeMount};
@@ -50,9 +51,11 @@ pub(crate) fn read<'a>(field: &Field<'a>, service: &mut Service, resources: &mut
             (Kind::Bind, Some(source)) if is_engine_socket(source) => {
                 match service.networks.is_empty() && service.network_of.is_none() {
                     true => item.refuse("the Docker socket shows the services of its networks, but it has none"),
-                    false => {
-                        item.warn("the Docker socket is read-only: it lists services, and cannot change or enter them")
-                    }
+false if reads_variables(&service.image) => item.warn(
+"this image cannot work: it needs other services' variables, such as `VIRTUAL_HOST`, and the \
+                         Docker socket shows none. Use a proxy that reads labels, such as Traefik or caddy-docker-proxy"),
+false => item.notice("the Docker socket is read-only: it lists services without their variables, and cannot change \
+                         or enter them"),
                 }
                 service.docker_sockets.push(target);
             }
@@ -64,6 +67,12 @@ pub(crate) fn read<'a>(field: &Field<'a>, service: &mut Service, resources: &mut
             (Kind::Bind, None) => item.refuse("`source` is missing"),
             (Kind::Tmpfs, None) if !read_only => service.tmpfs.push(target),
             (Kind::Tmpfs, _) => item.refuse("a tmpfs has no `source`, and cannot be read-only"),
+        }
+    }
+    if let Some(scope) = field.get("x-lockstep").and_then(|own| own.get("docker_socket")) {
+        service.socket_shows_all = scope.choice(&[("networks", false), ("all", true)]);
+        if service.docker_sockets.is_empty() {
+            scope.refuse("it belongs in the service that mounts `docker.sock`");
         }
     }
     for (target, (item, ())) in by_target(field, "tmpfs", |item| Some((tmpfs(item)?, ()))) {
@@ -94,6 +103,12 @@ fn is_engine_socket(path: &str) -> bool {
     Path::new(path).file_name().is_some_and(|name| name == "docker.sock" || name == "podman.sock")
 }
 
+/// Whether an image is nginx-proxy, or its companion.
+fn reads_variables(image: &str) -> bool {
+    let name = image.rsplit('/').next().and_then(|last| last.split([':', '@']).next());
+    matches!(name, Some("nginx-proxy" | "acme-companion" | "letsencrypt-nginx-proxy-companion"))
+}
+
 /// The last entry for each target. Only that one is checked, so an override file can replace a mount that is refused.
 fn by_target<'a, T>(
     service: &Field<'a>,
@@ -116,7 +131,7 @@ fn short<'a>(field: &Field<'a>) -> Option<Entry<'a>> {
         match option {
             "ro" | "rw" => read_only = option == "ro",
             "z" | "Z" | "cached" | "delegated" | "consistent" | "private" | "rprivate" | "shared" | "rshared"
-            | "slave" | "rslave" => field.warn(format!("`{option}` is ignored: nothing is shared with the host")),
+            | "slave" | "rslave" => field.notice(format!("`{option}` is ignored: nothing is shared with the host")),
             _ => field.refuse(format!("the option `{option}` is not supported; write `ro`, `rw` or none")),
         }
     }
@@ -150,7 +165,9 @@ fn tmpfs(field: &Field<'_>) -> Option<String> {
     let text = field.text()?;
     let (target, options) = text.split_once(':').unwrap_or((text, ""));
     if !options.is_empty() {
-        field.warn(format!("`{options}` is ignored: a tmpfs has no options, and only the VM's memory limits its size"));
+        field.notice(format!(
+            "`{options}` is ignored: a tmpfs has no options, and only the VM's memory limits its size"
+        ));
     }
     field.guest_path(target)
 }
@@ -166,11 +183,11 @@ fn grant<'a>(field: &Field<'a>, directory: &str) -> Option<(String, &'a str)> {
 fn bind<'a>(field: Field<'a>, service: &str, written: &str, target: String, read_only: bool) -> Option<Bind<'a>> {
     let path = field.resolve(written)?;
     if path == Path::new("/dev/shm") && target == "/dev/shm" {
-        field.warn("ignored: a VM has its own /dev/shm");
+        field.notice("ignored: a VM has its own /dev/shm");
         return None;
     }
     if [path.as_path(), target.as_ref()].iter().all(|it| ["/dev/random", "/dev/urandom"].map(Path::new).contains(it)) {
-        field.warn(format!("ignored: a VM has its own {target}, which never blocks"));
+        field.notice(format!("ignored: a VM has its own {target}, which never blocks"));
         return None;
     }
     let found = inspect(&field, &path)?;
@@ -216,6 +233,9 @@ pub(crate) fn existing(field: &Field<'_>) -> Option<PathBuf> {
 fn inspect(field: &Field<'_>, path: &Path) -> Option<Found> {
     let shown = path.display();
     let socket = || field.invalid(format!("{shown} is a socket of the host, which a VM cannot reach; connect by TCP"));
+    if path.to_str().is_some_and(is_serial) {
+        return field.invalid(format!("a VM cannot reach {shown}. {SERIAL_ADVICE}"));
+    }
     let is_kernel =
         ["/dev", "/proc", "/sys"].iter().any(|root| path.starts_with(root)) && !path.starts_with("/dev/shm");
     if is_kernel || path.parent().is_none() {

@@ -47,7 +47,7 @@ fn host_alias<'a>(item: &Field<'a>) -> Option<&'a str> {
 pub(crate) fn host_aliases(service: &Field<'_>) -> BTreeSet<String> {
     let alias = |item: Field<'_>| {
         let name = host_alias(&item)?;
-        item.warn(format!("`{name}` is whichever host runs the service, at its own address and never its loopback"));
+        item.notice(format!("`{name}` is whichever host runs the service, at its own address and never its loopback"));
         Some(name.to_owned())
     };
     items(service, "extra_hosts").filter_map(alias).collect()

@@ -63,7 +63,7 @@ pub(crate) fn read<'a>(project: &str, name: &str, field: &Field<'a>, resources: 
     if let Some(ports) = field.get("ports").filter(|_| !service.ports.is_empty() && !service.networks.is_empty())
         && service.networks.keys().all(is_internal)
     {
-        ports.warn("ignored, as in Docker: all networks of the service are `internal`");
+        ports.notice("ignored, as in Docker: all networks of the service are `internal`");
         service.ports.clear();
     }
     service
@@ -261,7 +261,7 @@ fn networks(service: &Field<'_>, resources: &mut Resources<'_>) -> BTreeMap<Stri
     }
     match setting(service, "network_mode") {
         Some(mode) if mode.node.text() == Some("host") && networks.is_empty() => {
-            mode.warn(
+            mode.notice(
                 "it gets an address of its own on the LAN, and reaches other services by name, not at `localhost`",
             );
             resources.network("default", service);

@@ -200,7 +200,10 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
         supported("vm", "a name: services with the same one share a VM"),
         supported("require", "labels that its hosts must have: a mapping, or a list of `KEY=VALUE`"),
     ]),
-    (&["services.*.x-lockstep"], &[supported("address", "an [address on the LAN](../guide/lan.md), or `dhcp`")]),
+    (&["services.*.x-lockstep"], &[
+        supported("address", "an [address on the LAN](../guide/lan.md), or `dhcp`"),
+        supported("docker_socket", "what [its socket](#dockersock) shows: `networks` or `all`"),
+    ]),
     (&["x-lockstep"], &[supported("snapshots", "the project's [scheduled backups](../guide/backups.md)")]),
     (&["x-lockstep.snapshots"], &[
         supported("at every", "times of day, such as `03:00` or `03:00,15:00`; or an interval, such as `6h`"),

@@ -6,6 +6,7 @@ use super::*;
 fn assert_reads_back(source: &Source) {
     let project = Project {
         warnings: Vec::new(),
+        notices: Default::default(),
         has_explicit_name: true,
         disabled: Default::default(),
         ..load(source).unwrap()

@@ -7,7 +7,7 @@ name: home
 x-any: &any {image: x}
 services:
   broker: {!!merge <<: *any, ports: ['1883:1883'], x-lockstep: {address: 10.0.0.5, log_quorum: none}}
-  proxy: {<<: *any, x-lockstep: {address: 10.0.0.5}, volumes: ['/var/run/docker.sock:/s'], labels: [a=$$b]}
+  proxy: {<<: *any, x-lockstep: {address: 10.0.0.5, docker_socket: all}, volumes: ['/var/run/docker.sock:/s'], labels: [a=$$b]}
   dns: {<<: *any, networks: {lan: {ipv4_address: 10.0.0.6}}, mac_address: 02-00-00-00-00-0A, ports: ['53:53']}
   hub: {<<: *any, network_mode: host, extra_hosts: {outside: host-gateway}}
   plain: *any

@@ -38,6 +38,10 @@ fn invalid_keys_of_a_service_are_refused() {
         ("volumes: ['/run:/run']", "has the host's sockets"),
         ("volumes: ['./new:/app:ro']", "new does not exist"),
         ("volumes: ['./docker.sock:/s:ro'], network_mode: none", "but it has none"),
+        ("devices: ['/dev/stick:/dev/ttyACM0']", "a coordinator on the network"),
+        ("devices: [{source: /dev/ttyUSB0}]", "a coordinator on the network"),
+        ("volumes: ['/dev/serial/by-id:/s']", "a coordinator on the network"),
+        ("x-lockstep: {docker_socket: all}", "the service that mounts `docker.sock`"),
         ("volumes: ['/dev/null:/n:ro']", "shows the host's kernel and devices"),
         ("volumes: ['data/x:/x']", "write `./data/x`"),
         ("volumes: [relative]", "must be an absolute path"),
@@ -128,6 +132,14 @@ fn in_what_is_not_used_only_unknown_keys_are_refused() {
 }
 
 #[test]
+fn a_proxy_that_needs_variables_is_named() {
+    for (image, is_named) in [("nginxproxy/nginx-proxy:1.6", true), ("jc21/nginx-proxy-manager", false)] {
+        let project = compose(&format!("services: {{a: {{image: '{image}', volumes: ['/docker.sock:/s']}}}}")).unwrap();
+        assert_eq!([project.warnings[0].contains("VIRTUAL_HOST"), project.notices.is_empty()], [is_named; 2]);
+    }
+}
+
+#[test]
 fn what_is_not_carried_out_gives_one_warning() {
     for (keys, warning) in [
         ("init: true", "services.a.init: ignored: the guest's kernel reaps orphans itself"),
@@ -140,6 +152,7 @@ fn what_is_not_carried_out_gives_one_warning() {
         ("volumes: ['/var/run/docker.sock:/var/run/docker.sock']", "the Docker socket is read-only"),
         ("extra_hosts: ['a:host-gateway']", "never its loopback"),
         ("network_mode: host", "an address of its own"),
+        ("oom_score_adj: -500", "no effect"),
         ("command: a && b", "ends before `&`"),
         ("environment: {VERSION: 1.10}", "quote it to keep it"),
         ("x-lockstp: {backups: 0}", "did you mean `x-lockstep`?"),
