@@ -23,7 +23,8 @@ fn a_writable_directory_is_copied_once_and_outlives_the_project() {
     assert!(said.contains("backups of ./data no longer have the data"), "{said}");
     assert!(said.contains("empty, because ./new does not exist") && !said.contains("warning"), "{said}");
     assert_eq!(says(user, "db", "echo one >>/data/table; stat -c %u:%g /data/table; ls /etc/new; sync"), "1000:7");
-    assert!(!user.gets("compose up -d").1.contains("warning"));
+    assert!(said.contains("copying ./data (5 B)"), "{said}");
+    assert_eq!(user.gets("compose up -d").1, "");
 
     user.write("data/other", "late");
     let (printed, said) = user.gets("compose up -d");
@@ -46,6 +47,26 @@ fn a_writable_directory_is_copied_once_and_outlives_the_project() {
     assert_eq!(fs::read_to_string(home.join("back/table")).unwrap(), "seed\none\ntwo\n");
     assert_eq!(fs::read_to_string(home.join("back/other")).unwrap(), "late");
     assert_eq!(fs::metadata(home.join("back/table")).unwrap().uid(), 1000);
+}
+
+#[test]
+fn copies_are_named_and_only_what_needs_action_is_repeated() {
+    let project = project("");
+    let user = &project.0;
+    user.write("media/film", "1234");
+    let (a, b) = ("a: init: true, volumes: ['./media:/m:ro', v:/v]", "b: mem_limit: 64m, volumes: [./inbox:/i, v:/v]");
+    define(user, &[a, b]);
+    for (command, media) in [("config", "./media becomes"), ("up -d", "./media (4 B) becomes")] {
+        let said = user.gets(&format!("compose {command}")).1;
+        assert!(said.contains(media) && said.contains("./inbox is copied once") && said.contains("a.init"), "{said}");
+        assert_eq!(said.matches("later files will not appear").count(), 2, "{said}");
+    }
+    // The old notice is on another line now.
+    define(user, &[&format!("{b}, cpus: 1, labels: ['a=$UNSET']"), a]);
+    for expected in [&["UNSET", "b.cpus"][..], &["UNSET"]] {
+        let said = user.gets("compose up -d").1;
+        assert!(said.lines().count() == expected.len() && expected.iter().all(|it| said.contains(it)), "{said}");
+    }
 }
 
 #[test]

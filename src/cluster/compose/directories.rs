@@ -1,5 +1,6 @@
 //! The volumes that stand for writable directories of the host. Each appears as a whole copy, once.
 
+use std::collections::BTreeSet;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -18,23 +19,51 @@ use super::Stack;
 use super::data_choice::{DataChoice, Decisions};
 use super::file_system::Contents;
 use super::inventory::Inventory;
-use super::origin::{Directory, Origin, copied_directories, on_a_thread};
+use super::notices::Notices;
+use super::origin::{Directory, Origin, copied_directories, on_a_thread, shown};
 use crate::operations::volumes::{self, DEFAULT_BYTES, least_used, unreachable, wait_for_chain};
 
+fn describe_image_copy(shown: &str) -> String {
+    format!("{shown} becomes a copy in the image: later files will not appear until `up` or `restart` boots a new copy")
+}
+
+/// Names each directory of the host that the services get only as a copy.
+#[doc(hidden)]
+pub fn describe_copies(project: &Project) -> Vec<String> {
+    let in_images = BTreeSet::from_iter(project.services.values().flat_map(copied_directories));
+    let in_images = in_images.into_iter().map(|path| describe_image_copy(&shown(project, path)));
+    Directory::of_services(project, project.services.values())
+        .iter()
+        .map(Directory::describe)
+        .chain(in_images)
+        .collect()
+}
+
 impl Directory<'_> {
+    fn describe(&self) -> String {
+        let Directory { shown, volume, .. } = self;
+        format!(
+            "{shown} is copied once, into the volume `{volume}`: later files will not appear there, and {shown} itself \
+             is no longer written (lockstep compose cp)"
+        )
+    }
+
     fn warn_of_acl(&self, contents: &Contents) {
         if let Some(path) = contents.paths().map(|path| self.path.join(path)).find(|path| has_acl(path)) {
             note!("warning: the copy of {} drops access control lists, such as that of {}", self.shown, path.display());
         }
     }
 
-    /// Creates the volume.
-    async fn copy(&self, project: &Project, known: &Known) -> anyhow::Result<()> {
+    /// Creates the volume, if possible not on the `full` nodes.
+    async fn copy(&self, project: &Project, known: &Known, full: &[u64]) -> anyhow::Result<()> {
         let catalogue = known.newest().catalogue.clone();
         ensure!(!catalogue.nodes.is_empty(), "there are no storage nodes: start the agents with --store DIR");
         let (contents, scratch) = (self.contents().await?, volumes::data_directory("compose")?);
         let (fingerprint, bytes) = (contents.fingerprint, contents.bytes);
         self.warn_of_acl(&contents);
+        if bytes > 0 {
+            note!("copying {} ({})", self.shown, HumanBytes(bytes));
+        }
         create_private_directory(&scratch)?;
         let file = on_a_thread(move || {
             let (file, bar) = (tempfile::tempfile_in(scratch)?, progress_bar(bytes));
@@ -48,13 +77,13 @@ impl Directory<'_> {
         ensure!(self.contents().await?.fingerprint == fingerprint, "it has changed meanwhile: stop what writes to it");
 
         let image = Image::open(Path::new(&format!("/proc/self/fd/{}", file.as_raw_fd()))).await?;
-        let (nodes, transfer) =
-            (least_used(&catalogue, &unreachable(&catalogue).await), Transfer::begin(known.clone()).await);
+        let avoided = [&unreachable(&catalogue).await[..], full].concat();
+        let (nodes, transfer) = (least_used(&catalogue, &avoided), Transfer::begin(known.clone()).await);
         let written = transfer.write(image, self.volume, &nodes, Check::Content).await;
         written.and(transfer.end().await)?;
         let Directory { shown, volume, .. } = self;
         match self.path.exists() {
-            true => note!("created the volume `{volume}` as a copy of {shown} ({})", HumanBytes(bytes)),
+            true => note!("created the volume `{volume}` as a copy of {shown}"),
             false => note!("created the volume `{volume}`. It is empty, because {shown} does not exist"),
         }
         let remedy = match project.snapshots.as_ref().and_then(|snapshots| snapshots.to.as_ref()) {
@@ -70,11 +99,53 @@ impl Directory<'_> {
 }
 
 impl Stack<'_> {
+    /// Before the images of these services are made: gives the sizes of the directories in them, and checks the room.
+    pub(super) async fn announce_image_copies(
+        &self,
+        services: &[&Service],
+        notices: &mut Notices,
+    ) -> anyhow::Result<()> {
+        let mounted = BTreeSet::from_iter(services.iter().copied().flat_map(copied_directories));
+        let volumes = services.iter().flat_map(|it| &it.volumes).map(|it| &self.project.volumes[&it.volume]);
+        let seeds = BTreeSet::from_iter(volumes.filter_map(|volume| volume.initial_contents.as_ref()));
+        let (mut names, mut sum) = (Vec::new(), 0);
+        for &path in mounted.union(&seeds) {
+            let (shown, own) = (shown(self.project, path), path.clone());
+            let contents = on_a_thread(move || Ok(Contents::of(&own, &[])?)).await;
+            let contents = contents.with_context(|| format!("cannot read {shown}"))?;
+            let sized = format!("{shown} ({})", HumanBytes(contents.bytes));
+            if notices.is_new(&sized) {
+                match mounted.contains(path) {
+                    true => note!("{}", describe_image_copy(&sized)),
+                    false => note!("{sized} goes into the image, to fill a new volume"),
+                }
+                sum += contents.stored_bytes;
+                names.push(sized);
+            }
+        }
+        self.check_room_for_images(sum).await.with_context(|| format!("cannot copy {}", names.join(", ")))
+    }
+
+    /// Checks the room for all missing volumes before the first is made. Returns the storage nodes that lack it.
+    async fn plan_copies(&self, inventory: &Inventory<'_>, directories: &[Directory<'_>]) -> anyhow::Result<Vec<u64>> {
+        let (mut names, mut sizes) = (Vec::new(), Vec::new());
+        for directory @ Directory { shown, .. } in
+            directories.iter().filter(|it| !it.is_seed && !inventory.has(it.volume))
+        {
+            let contents = directory.contents().await.with_context(|| format!("cannot copy {shown} into a volume"))?;
+            names.push(format!("{shown} ({})", HumanBytes(contents.bytes)));
+            sizes.push(contents.stored_bytes);
+        }
+        let full = self.check_room_for_volumes(&inventory.catalogue, &sizes).await;
+        full.with_context(|| format!("cannot copy {}", names.join(", ")))
+    }
+
     /// Creates the missing volumes for the directories of these services, and tells the user where their data are.
     pub(super) async fn provide_directories(
         &self,
         services: impl Iterator<Item = &Service>,
         choices: &[DataChoice],
+        notices: &mut Notices,
     ) -> anyhow::Result<()> {
         let services = Vec::from_iter(services);
         let directories = Directory::of_services(self.project, services.iter().copied());
@@ -89,7 +160,9 @@ impl Stack<'_> {
         }
         Decisions::make(self, &before, (&directories, &services), choices).await?.carry_out(self, &before).await?;
         let inventory = Inventory::take(self).await?;
+        let full = self.plan_copies(&inventory, &directories).await?;
         for directory @ Directory { shown, volume, .. } in &directories {
+            notices.print(&directory.describe());
             if directory.is_seed {
                 if !inventory.has(volume)
                     && let Ok(contents) = directory.contents().await
@@ -104,7 +177,7 @@ impl Stack<'_> {
                 self.warn_of_edits_in(&inventory, directory).await;
             } else {
                 let copied_ns = wall_clock_ns();
-                let copied = directory.copy(self.project, &inventory.known).await;
+                let copied = directory.copy(self.project, &inventory.known, &full).await;
                 copied.with_context(|| format!("cannot copy {shown} into a volume"))?;
                 inventory.claim(volume, directory.path).await?;
                 inventory.change(volume, |identity| _ = identity.copied.insert(PathBuf::new(), copied_ns)).await?;
@@ -114,7 +187,6 @@ impl Stack<'_> {
                     );
                 }
             }
-            note!("{shown} itself is no longer written: its data are in the volume `{volume}` (lockstep compose cp)");
         }
         Ok(())
     }

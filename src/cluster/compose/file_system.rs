@@ -1,6 +1,6 @@
 //! Copies a directory of this host into a new ext4 file system, with the code that guests use.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
@@ -11,6 +11,7 @@ use anyhow::{Context, bail};
 use lockstep_ext4::{self as ext4, Changes, Condition, DeviceError, FileSystem, LOST_AND_FOUND, New};
 use lockstep_image::tree::{self, Data, Kind, Node, NodeId, Tree};
 use lockstep_machine::os::clock::wall_clock_ns;
+use lockstep_store::space::usage::allocated;
 use nix::libc;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -30,6 +31,8 @@ pub(super) struct Contents {
     pub fingerprint: [u8; 8],
     /// The size of all regular files.
     pub bytes: u64,
+    /// The same without holes and further hard links.
+    pub stored_bytes: u64,
     files: u64,
 }
 
@@ -43,6 +46,7 @@ impl Contents {
         }
         left_out.iter().for_each(|path| tree.remove(path));
         let (mut hash, mut bytes, mut files) = (Xxh3::new(), 0, 0);
+        let (mut stored_bytes, mut seen) = (0, BTreeSet::new());
         for (path, id) in tree.walk() {
             hash.update(&[path.as_os_str().as_bytes(), b"\0"].concat());
             files += 1;
@@ -50,6 +54,9 @@ impl Contents {
                 Kind::File(Data::File(file)) => {
                     let found = fs::metadata(file)?;
                     bytes += found.len();
+                    if seen.insert(id) {
+                        stored_bytes += found.len().min(allocated(&found));
+                    }
                     hash.update(&[found.len().to_le_bytes(), modified_ns(&found).to_le_bytes()].concat());
                 }
                 Kind::Link(target) => hash.update(target),
@@ -58,7 +65,7 @@ impl Contents {
         }
         // A read-only mount could not create these mount points.
         left_out.iter().for_each(|path| _ = tree.insert(path, Node::directory()));
-        Ok(Contents { tree, fingerprint: hash.digest().to_le_bytes(), bytes, files })
+        Ok(Contents { tree, fingerprint: hash.digest().to_le_bytes(), bytes, stored_bytes, files })
     }
 
     /// The relative paths of all files.

@@ -6,6 +6,7 @@
 //! | [`images`] | pulls and builds the services' images |
 //! | `image_volumes` | the volumes that an image asks for |
 //! | `file_system`, `directories` | copy writable directories of the host into volumes |
+//! | `room` | checks that such copies fit |
 //! | `origin` | which directory such a volume keeps, and the mounts that would hide its data |
 //! | `identity`, `inventory` | whose directory that is, and which volumes may have a directory's data |
 //! | `data_choice` | lets the user choose among those |
@@ -14,6 +15,7 @@
 //! | `rollback` | brings the project back to a snapshot |
 //! | `settings` | turns a service into a VM's specification |
 //! | [`up`] | creates, changes and starts the services |
+//! | `notices` | the messages that it prints only once |
 //! | `life_cycle` | starts, stops and describes a service, whether it is alone in its VM or not |
 //! | `pod` | gives orders to the kernel of a VM with several services |
 //! | `pod_update` | gives such a VM its settings |
@@ -42,12 +44,14 @@ mod labels;
 mod life_cycle;
 pub mod listing;
 pub mod lone;
+mod notices;
 mod origin;
 mod pod;
 mod pod_update;
 mod ports;
 mod removal;
 mod rollback;
+mod room;
 mod settings;
 mod start;
 pub mod up;
@@ -70,6 +74,8 @@ use crate::state::Vm;
 
 #[doc(hidden)]
 pub use data_choice::DataChoice;
+#[doc(hidden)]
+pub use directories::describe_copies;
 pub use down::Down;
 pub(crate) use origin::on_a_thread;
 #[doc(hidden)]

@@ -37,12 +37,11 @@ fn listed(names: &[String]) -> String {
     }
 }
 
-/// Tells the user what it means that services are in this pod.
-pub(super) fn announce(project: &Project, pod: &Settings) {
-    if let Some(Group { services, reasons, .. }) = group_of(project, &pod.service.name) {
-        let (services, reasons) = (listed(services), reasons.join(", "));
-        note!("{services} share the VM `{}`, because of {reasons}. They are not isolated from each other", pod.vm);
-    }
+/// What it means that services are in this pod.
+pub(super) fn notice(project: &Project, pod: &Settings) -> Option<String> {
+    let Group { services, reasons, .. } = group_of(project, &pod.service.name)?;
+    let (services, reasons) = (listed(services), reasons.join(", "));
+    Some(format!("{services} share the VM `{}`, because of {reasons}. They are not isolated from each other", pod.vm))
 }
 
 impl<'a> Pod<'a> {

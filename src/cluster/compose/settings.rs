@@ -68,6 +68,8 @@ pub(super) struct Settings<'a> {
     restart: Restart,
     /// The id of a VM for one command. Such a VM never replaces another one of its name.
     one_off_id: Option<u32>,
+    /// Where they differ from what the files ask for.
+    pub notices: Vec<String>,
 }
 
 /// The directory for the contents of a project's secrets and configs that are no files yet.
@@ -241,14 +243,15 @@ fn default_mib(service: &Service) -> u64 {
         .min(lockstep_machine::machine::memory::MAX >> 20)
 }
 
-fn memory_mib(service: &Service) -> u64 {
+fn memory_mib(service: &Service, notices: &mut Vec<String>) -> u64 {
     // As in Docker, 0 is no limit.
     let Some(bytes @ 1..) = service.memory_bytes else {
         return default_mib(service);
     };
     let asked = bytes.div_ceil(2 << 20) * 2;
     if asked < LEAST_MIB {
-        note!("warning: `{}` gets {LEAST_MIB} MiB of memory, not {asked}: no guest can have less", service.name);
+        let name = &service.name;
+        notices.push(format!("warning: `{name}` gets {LEAST_MIB} MiB of memory, not {asked}: no guest can have less"));
     }
     asked.max(LEAST_MIB)
 }
@@ -267,7 +270,7 @@ fn networks(project: &Project, service: &Service) -> anyhow::Result<Networks> {
 }
 
 /// Names the settings that need several hosts.
-fn warn_of_missing_cluster(Service { name, protection: own, .. }: &Service) {
+fn warn_of_missing_cluster(Service { name, protection: own, .. }: &Service, notices: &mut Vec<String>) {
     for (key, is_set) in [
         ("backups", own.backups.is_some_and(|backups| backups > 0)),
         ("log_quorum", own.log_quorum.as_ref().is_some_and(|quorum| quorum != "none")),
@@ -277,7 +280,9 @@ fn warn_of_missing_cluster(Service { name, protection: own, .. }: &Service) {
         ("require", !own.require.is_empty()),
     ] {
         if is_set {
-            note!("warning: x-lockstep.{key} of `{name}` is ignored, because this machine is in no cluster");
+            notices.push(format!(
+                "warning: x-lockstep.{key} of `{name}` is ignored, because this machine is in no cluster"
+            ));
         }
     }
 }
@@ -297,8 +302,9 @@ impl<'a> Settings<'a> {
     pub fn of(project: &Project, service: &'a Service, images: &mut Images, is_alone: bool) -> anyhow::Result<Self> {
         let (vm, own) = (vm_name(project, service), &service.protection);
         let (cpu, log, networks) = (cpu(service)?, log(service)?, networks(project, service)?);
+        let mut notices = Vec::new();
         if is_alone {
-            warn_of_missing_cluster(service);
+            warn_of_missing_cluster(service, &mut notices);
         }
 
         let pulled = images.get(service)?;
@@ -328,7 +334,7 @@ impl<'a> Settings<'a> {
             options,
             arguments,
             processor: cpu.map_or(Processor::Offered, Processor::Given),
-            memory_mib: memory_mib(service),
+            memory_mib: memory_mib(service, &mut notices),
             card: (!networks.is_empty()).then(|| Card::member(Membership::new(&vm, networks))),
             ..Launch::new(Guest::Linux { root: launch_settings::Root::Container(pulled.name.clone()), kernel: None })
         };
@@ -347,6 +353,7 @@ impl<'a> Settings<'a> {
             shares,
             assembled: None,
             one_off_id: None,
+            notices,
             restart: service.restart,
         })
     }
@@ -515,7 +522,7 @@ mod tests {
     fn a_huge_shm_size_gives_the_largest_vm() {
         let project = super::super::test_project("services: {a: {image: x, shm_size: 1000g}}");
         check::check(&project, project.services.values()).unwrap();
-        assert_eq!(memory_mib(&project.services["a"]), lockstep_machine::machine::memory::MAX >> 20);
+        assert_eq!(memory_mib(&project.services["a"], &mut Vec::new()), lockstep_machine::machine::memory::MAX >> 20);
     }
 
     #[test]

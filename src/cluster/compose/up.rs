@@ -20,6 +20,7 @@ use lockstep_store::catalogue::Known;
 use super::data_choice::DataChoice;
 use super::images::Images;
 use super::listing::{Listed, State};
+use super::notices::Notices;
 use super::pod_update::{self, Pod};
 use super::settings::Settings;
 use super::start::awaited;
@@ -63,6 +64,9 @@ pub struct Up {
     pub keeps_schedule: bool,
     /// Whether new images boot without a snapshot of the project.
     pub skips_snapshot: bool,
+    /// Whether it prints the new ones among the project's `notices`. Otherwise the caller has printed them all.
+    #[doc(hidden)]
+    pub prints_file_notices: bool,
 }
 
 /// An `up` whose images are on this computer.
@@ -165,8 +169,14 @@ impl<'a> Plan<'a> {
     pub async fn run(&mut self) -> anyhow::Result<Stack<'a>> {
         let mut stack = Stack::open(self.project, self.arbiter).await?;
         stack.patience = self.options.patience.filter(|patience| !patience.is_zero());
+        let mut notices = Notices::load(&stack).await?;
+        for warning in self.project.warnings.iter().filter(|_| self.options.prints_file_notices) {
+            if self.project.notices.get(warning).is_some_and(|key| notices.is_new(key)) {
+                note!("warning: {warning}");
+            }
+        }
         if stack.lone.is_some() {
-            note!("this machine is in no cluster, so the services are unprotected (lockstep cluster init)");
+            notices.print("this machine is in no cluster, so the services are unprotected (lockstep cluster init)");
             lone::remember(&self.project.name)?;
         } else if lone::knows(&self.project.name) {
             note!(
@@ -181,12 +191,13 @@ impl<'a> Plan<'a> {
             self.check_ports(&stack).await?;
         }
         let schedule = self.prepare_schedule(&stack).await?;
+        let services = Vec::from_iter(self.services.iter().map(|settings| settings.service));
+        stack.announce_image_copies(&services, &mut notices).await?;
         self.complete_settings(&stack).await?;
+        self.print_notices(&mut notices);
         let old_vms = self.old_vms(&stack)?;
         stack.safeguard = self.safeguard(&stack).await;
-        stack
-            .provide_directories(self.services.iter().map(|settings| settings.service), &self.options.data_from)
-            .await?;
+        stack.provide_directories(services.into_iter(), &self.options.data_from, &mut notices).await?;
         let displaced = self.remove_old_vms(&stack, &old_vms).await?;
         self.choose_ports(&stack)?;
         if self.options.renews_anonymous_volumes {
@@ -202,6 +213,7 @@ impl<'a> Plan<'a> {
         stack.update_listings(&Vec::from_iter(self.services.iter().filter(is_current))).await?;
         if self.options.skips_start {
             self.store_schedule(&stack, schedule).await?;
+            self.finish(&stack, notices).await;
             return Ok(stack);
         }
         let displaced_to = |vm: &String| Vec::from_iter(self.members(vm).filter(|it| displaced.contains(it)).cloned());
@@ -216,7 +228,18 @@ impl<'a> Plan<'a> {
             safeguard.succeed(self.options.services.is_empty()).await;
         }
         together(self.vms().map(|settings| stack.check_ports_are_open(&settings.vm))).await?;
+        self.finish(&stack, notices).await;
         Ok(stack)
+    }
+
+    fn print_notices(&self, notices: &mut Notices) {
+        self.services.iter().chain(&self.pods).flat_map(|it| &it.notices).for_each(|text| notices.print(text));
+    }
+
+    /// Only after a success, because a notice may explain a failure. An error here does not undo that success.
+    async fn finish(&self, stack: &Stack<'_>, notices: Notices) {
+        let stored = notices.store(stack, self.options.services.is_empty()).await;
+        stored.unwrap_or_else(|error| note!("warning: {error:#}"));
     }
 
     async fn safeguard(&self, stack: &Stack<'_>) -> Option<Safeguard> {
@@ -418,7 +441,8 @@ impl<'a> Plan<'a> {
             let mut settings = Settings::of_pod(self.project, &members)?;
             settings.defer_memory_keys(stack, members.iter().all(|it| self.is_recreated(&it.service.name)))?;
             settings.request(Mode::Create)?.check_releases(&stack.managed)?;
-            pod_update::announce(self.project, &settings);
+            let notice = pod_update::notice(self.project, &settings);
+            settings.notices.extend(notice);
             self.pods.push(settings);
         }
         Ok(())

@@ -10,6 +10,7 @@
 //! ROOT/stop-timeouts           the time that each VM gets when its host shuts down (the same)
 //! ROOT/directories             whose directory each of Compose's volumes keeps (the same)
 //! ROOT/listings                what the Docker API shows of Compose's services (the same)
+//! ROOT/notices                 hashes of the messages that `compose up` does not repeat (the same)
 //! ROOT/known-hosts             the processor, release and labels that each member's agent had last (the same)
 //! ROOT/notifications           where notifications go (the same)
 //! ROOT/notified                what was sent there, and what is still to be sent (the same)

@@ -118,18 +118,18 @@ fn networks(project: &Project, members: &[&Settings]) -> Networks {
 }
 
 /// The settings of the VM and pair that these members share, with the pod's `program`.
-fn shared_options(program: Program, members: &[&Settings]) -> Options {
+fn shared_options(program: Program, members: &[&Settings], notices: &mut Vec<String>) -> Options {
     let mut pod = Options { program, ..Options::default() };
     for member in members {
         pod.vm.merge(member.launch.options.vm.clone());
         pod.pair.merge(member.launch.options.pair.clone());
     }
-    share_gateway(&mut pod.vm, members);
+    share_gateway(&mut pod.vm, members, notices);
     pod
 }
 
 /// A VM has one address, one way out, and one list of name servers.
-fn share_gateway(pod: &mut VmSettings, members: &[&Settings]) {
+fn share_gateway(pod: &mut VmSettings, members: &[&Settings], notices: &mut Vec<String>) {
     let connected = || members.iter().filter(|member| member.launch.card.is_some());
     let open = connected().find(|member| !member.launch.options.vm.is_internal);
     let resolver = members.iter().find(|member| !member.service.dns.is_empty());
@@ -141,27 +141,27 @@ fn share_gateway(pod: &mut VmSettings, members: &[&Settings]) {
             note!("warning: `{name}` has a way out despite `internal`: that of `{}`, in its VM", other.service.name);
         }
         if let Some(other) = resolver.filter(|other| other.service.dns != *dns) {
-            note!("warning: `{name}` gets the `dns` of `{}`, whose VM it shares", other.service.name);
+            notices.push(format!("warning: `{name}` gets the `dns` of `{}`, whose VM it shares", other.service.name));
         }
     }
 }
 
 /// Warns of two images that listen on one port. Services that replace the command may run anything.
-fn warn_of_ports(members: &[&Settings], images: &BTreeMap<&PathBuf, Tree>) -> anyhow::Result<()> {
-    let mut listeners = BTreeMap::new();
+fn port_notices(members: &[&Settings], images: &BTreeMap<&PathBuf, Tree>) -> anyhow::Result<Vec<String>> {
+    let (mut listeners, mut notices) = (BTreeMap::new(), Vec::new());
     for Settings { service, image, .. } in
         members.iter().filter(|it| it.service.command.is_none() && it.service.entrypoint.is_none())
     {
         for port in Config::of(&images[&image.1])?.exposed_ports.unwrap_or_default().into_keys() {
             if let Some(other) = listeners.insert(port.clone(), &service.name) {
-                note!(
+                notices.push(format!(
                     "warning: the images of `{other}` and `{}` both expose port {port}, and only one can have it",
                     service.name
-                );
+                ));
             }
         }
     }
-    Ok(())
+    Ok(notices)
 }
 
 /// As in Docker, a new volume starts with the first directory that it covers and that is not empty.
@@ -217,7 +217,7 @@ impl<'a> Settings<'a> {
             };
             containers.push(with_files().with_context(|| format!("service `{}`", service.name))?);
         }
-        warn_of_ports(members, &images)?;
+        let mut notices = port_notices(members, &images)?;
 
         let first = group_of(project, &members[0].service.name).map(|group| &group.services[0]);
         let first = members.iter().position(|member| Some(&member.service.name) == first).unwrap_or(0);
@@ -245,7 +245,7 @@ impl<'a> Settings<'a> {
 
         let networks = networks(project, members);
         pod.launch = Launch {
-            options: shared_options(program, members),
+            options: shared_options(program, members, &mut notices),
             arguments: Vec::new(),
             memory_mib: members.iter().map(|member| member.launch.memory_mib).sum(),
             card: (!networks.is_empty()).then(|| Card::member(Membership::new(&pod.vm, networks))),
@@ -255,6 +255,7 @@ impl<'a> Settings<'a> {
         let restarts = members.iter().any(|member| member.restart != Restart::No);
         pod.restart = if restarts { Restart::OnFailure(None) } else { Restart::No };
         (pod.shares, pod.assembled) = (None, Some(private_image(&image)?));
+        pod.notices = notices;
         Ok(pod)
     }
 

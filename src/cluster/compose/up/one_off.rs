@@ -17,6 +17,7 @@ use lockstep_store::catalogue::Known;
 
 use super::super::images::Images;
 use super::super::listing::State;
+use super::super::notices::Notices;
 use super::super::settings::Settings;
 use super::super::{Stack, group_of, image_volumes, one_off_label, pod};
 use super::{Plan, Up};
@@ -328,10 +329,13 @@ impl<'a> OneOff<'a> {
             plan.check(&stack).await?;
             plan.check_storage(&stack).await?;
             plan.check_ports(&stack).await?;
+            let mut notices = Notices::load(&stack).await?;
+            stack.announce_image_copies(&Vec::from_iter(project.services.values()), &mut notices).await?;
             let mut pod = Settings::of_pod(&project, &Vec::from_iter(&plan.services))?;
             pod.make_one_off(one_off_label(&project, self.service), self.id);
             plan.pods.push(pod);
-            stack.provide_directories(project.services.values(), &[]).await?;
+            plan.print_notices(&mut notices);
+            stack.provide_directories(project.services.values(), &[], &mut notices).await?;
             plan.choose_ports(&stack)?;
             self.may_have_vm.set(true);
             plan.create(&stack).await?;

@@ -13,7 +13,7 @@ use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::compose::images::Images;
 use lockstep_cluster::compose::listing::{Listed, State};
 use lockstep_cluster::compose::up::{Plan, Up};
-use lockstep_cluster::compose::{Down, Stack, check, lone, warnings};
+use lockstep_cluster::compose::{Down, Stack, check, describe_copies, lone, warnings};
 use lockstep_cluster::operations::logs::show::Showing;
 use lockstep_compose::{Project, PullPolicy, Service, Source};
 use lockstep_hypervisor::process::{runtime, signalled};
@@ -53,7 +53,13 @@ fn project(args: &ComposeArgs) -> anyhow::Result<Project> {
     }
     match lockstep_compose::load(&source) {
         Ok(project) => {
-            project.warnings.iter().filter(|_| needs_files).for_each(|warning| note!("warning: {warning}"));
+            let is_left_to_up =
+                |warning: &String| matches!(args.command, Command::Up(_)) && project.notices.contains_key(warning);
+            project
+                .warnings
+                .iter()
+                .filter(|it| needs_files && !is_left_to_up(it))
+                .for_each(|warning| note!("warning: {warning}"));
             Ok(project)
         }
         Err(_) if !needs_files && args.project_name.is_some() && !lockstep_compose::has_files(&source) => {
@@ -90,7 +96,7 @@ fn up(project: &Project, arbiter: Option<&ArbiterUri>, args: UpArgs) -> anyhow::
     options.recreates = choice(args.force_recreate || args.renew_anon_volumes, args.no_recreate);
     (options.removes_orphans, options.renews_anonymous_volumes) = (args.remove_orphans, args.renew_anon_volumes);
     (options.patience, options.data_from) = (args.wait_timeout, args.data_from);
-    options.skips_snapshot = args.no_snapshot;
+    (options.skips_snapshot, options.prints_file_notices) = (args.no_snapshot, true);
     images.builds = choice(args.build, args.no_build);
     images.policy = args.pull.map(pull_policy);
     let mut plan = Plan::new(project, arbiter, &options, &mut images)?;
@@ -273,6 +279,9 @@ pub fn run(args: ComposeArgs) -> anyhow::Result<ExitCode> {
     if let Command::Config { .. } = args.command {
         check(&project, project.services.values())?;
         warnings(&project)?.iter().for_each(|warning| note!("warning: {warning}"));
+    }
+    if let Command::Config { services: false, volumes: false, directories: false, images: false, .. } = args.command {
+        describe_copies(&project).iter().for_each(|copy| note!("{copy}"));
     }
     match args.command {
         Command::Run(options) => return one_off::run(&project, arbiter, options),
