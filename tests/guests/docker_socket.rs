@@ -7,9 +7,8 @@ use support::registry::{Image, Layer};
 use crate::pods::{define, project, says};
 
 const CURL: &str = "curl -sSgN --unix-socket /var/run/docker.sock";
-const PROXY: &str =
-    "proxy: image: 'curl:1', volumes: ['/var/run/docker.sock:/var/run/docker.sock'], x-lockstep: {vm: proxy}";
-const HIDDEN: &str = "hidden: network_mode: bridge, labels: [a=b], x-lockstep: {vm: proxy}";
+const PROXY: &str = "proxy: image: 'curl:1', hostname: edge, volumes: ['/run/docker.sock:/var/run/docker.sock'], x-lockstep: {vm: proxy}";
+const HIDDEN: &str = "hidden: network_mode: bridge, labels: [traefik.enable=true], x-lockstep: {vm: proxy}";
 /// Another project, in the network of the first.
 const BLOG: &str = "
 name: blog
@@ -20,7 +19,7 @@ services:
     stop_grace_period: 0s
     command: nc -ll -p 80 -e echo secret-argument
     environment: {PASSWORD: secret-variable}
-    expose: [80]
+    ports: ['127.0.0.1::80']
     labels: {rule: 'Host(`one`)'}
     healthcheck: {test: 'nc 127.0.0.1 80 && test ! -e /sick', interval: 500ms, retries: 1, start_period: 1m, start_interval: 500ms}
 networks:
@@ -34,7 +33,9 @@ fn a_proxy_reads_the_labels_and_the_health_of_its_neighbours() {
     let curl = Layer::default().programs(&["/usr/bin/curl"]).gzip();
     user.registry.push("curl:1", &Image::busybox(json!({ "Env": ["PATH=/usr/bin:/bin"] })).with(curl));
     define(user, &[PROXY, HIDDEN]);
-    assert!(user.gets("compose up -d").1.contains("the Docker socket is read-only"));
+    let said = user.gets("compose up -d").1;
+    assert!(said.contains("the Docker socket is read-only"), "{said}");
+    assert!(said.contains("`shop-proxy-1` hides the proxy labels of `shop-hidden-1`"), "{said}");
     let ask = |request: &str| says(user, "proxy", &format!("{CURL} docker/v1.44/{request}"));
     let get = |request: &str| serde_json::from_str::<Value>(&ask(request)).unwrap();
     let has_heard = |text: &str| eventually(text, || says(user, "proxy", "cat /events").contains(text).then_some(()));
@@ -52,6 +53,13 @@ fn a_proxy_reads_the_labels_and_the_health_of_its_neighbours() {
     assert_eq!(names, ["/blog-web-1", "/shop-proxy-1"]);
     assert_eq!([&web["Config"]["Labels"]["rule"], &web["State"]["Health"]["Status"]], ["Host(`one`)", "healthy"]);
     assert!(!format!("{all}{web}").contains("secret"), "{all}{web}");
+    assert_eq!(get("containers/edge/json")["Name"], "/shop-proxy-1");
+    assert_eq!(get(&format!("images/{}/json", web["Image"].as_str().unwrap()))["RepoTags"], json!(["busybox:1"]));
+    let port = all[0]["Ports"][0]["PublicPort"].to_string();
+    assert_eq!(user.gets("compose -f blog.yaml port web 80").0.trim(), format!("127.0.0.1:{port}"));
+    assert_eq!(web["NetworkSettings"]["Ports"]["80/tcp"], json!([{ "HostIp": "127.0.0.1", "HostPort": port }]));
+    let started = |name: &str| get(&format!("containers/{name}/json"))["State"]["StartedAt"].to_string();
+    assert!(started("edge").starts_with("\"2") && started("edge") < started("blog-web-1"));
     let address = web["NetworkSettings"]["Networks"]["shop_default"]["IPAddress"].as_str().unwrap();
     assert_eq!(says(user, "proxy", &format!("nc {address} 80")), "secret-argument");
     assert_eq!(get(r#"containers/json'?filters=%7B%22label%22:[%22rule%22]%7D'"#), json!([all[0]]));
@@ -68,6 +76,19 @@ fn a_proxy_reads_the_labels_and_the_health_of_its_neighbours() {
     user.gets("compose -f blog.yaml up -d");
     has_heard("Host(`two`)");
     user.gets("compose -f blog.yaml exec web test -e /same-boot");
+
+    define(user, &[&PROXY.replace("vm: proxy", "vm: proxy, docker_socket: all"), HIDDEN]);
+    assert_eq!(user.gets("compose up -d").1, "");
+    has_heard("shop-hidden-1");
+    user.gets("compose kill hidden");
+    has_heard(r#""exitCode":"137""#);
+    user.gets("compose -f blog.yaml kill");
+    eventually("its exit code", || (get("containers/blog-web-1/json")["State"]["ExitCode"] == 137).then_some(()));
+
+    let heard: Value = serde_json::from_str(&says(user, "proxy", "grep -m1 unhealthy /events")).unwrap();
+    let at = format!("{}.{:09}", heard["time"], heard["timeNano"].as_u64().unwrap() % 1_000_000_000);
+    assert_eq!(get(&format!("'events?since={at}&until={at}'")), heard);
+    assert!(ask("events?since=yesterday").contains("seconds since 1970"));
 }
 
 /// Ends that project when it is dropped.

@@ -11,13 +11,55 @@ use crate::records::listings::{self, Listing, Row};
 fn readers<'a>(rows: &'a BTreeMap<String, Row>, project: &str) -> BTreeSet<(&'a String, &'a String)> {
     let all = || rows.values().flat_map(|row| &row.services);
     let is_news = |(reader, other): &(&Listing, &Listing)| {
-        (reader.project == project) != (other.project == project) && !reader.networks.is_disjoint(&other.networks)
+        (reader.project == project) != (other.project == project) && reader.sees(other)
     };
     let pairs = all().filter(|reader| reader.has_socket).flat_map(|reader| all().map(move |other| (reader, other)));
     pairs.filter(is_news).map(|(reader, other)| (&reader.name, &other.project)).collect()
 }
 
+/// Whether a service has labels for Traefik or caddy-docker-proxy.
+fn expects_proxy(Listing { labels, .. }: &Listing) -> bool {
+    let is_disabled = labels.get("traefik.enable").is_some_and(|value| value.eq_ignore_ascii_case("false"));
+    let has = |proxy| labels.keys().any(|name| name.split(['.', '_']).next() == Some(proxy));
+    has("traefik") && !is_disabled || has("caddy")
+}
+
+/// Each service whose socket hides such services by default, with those. One of each two is of `project`.
+fn hidden<'a>(rows: &'a BTreeMap<String, Row>, project: &str) -> BTreeMap<&'a str, Vec<&'a str>> {
+    let mut hidden = BTreeMap::<_, Vec<_>>::new();
+    for other in rows.values().flat_map(|row| &row.services).filter(|it| expects_proxy(it)) {
+        // All sockets of a VM show the same.
+        let blind = rows.values().filter(|row| !row.services.iter().any(|it| it.sees(other)));
+        for reader in blind.flat_map(|row| &row.services).filter(|it| it.has_socket && it.socket_shows_all.is_none()) {
+            if reader.project == project || other.project == project {
+                hidden.entry(reader.name.as_str()).or_default().push(other.name.as_str());
+            }
+        }
+    }
+    hidden
+}
+
 impl Stack<'_> {
+    /// Warns of services that a proxy would find in Docker, and misses here.
+    pub(super) async fn warn_of_hidden_labels(&self) -> anyhow::Result<()> {
+        let (rows, view) = (listings::table(&self.managed.writer.sessions).read().await?, self.managed.view()?);
+        for (reader, others) in hidden(&rows, &self.project.name) {
+            note!(
+                "warning: the Docker socket of `{reader}` hides the proxy labels of `{}`: they share no network. Give \
+                 `{reader}` `x-lockstep: {{docker_socket: all}}`, or `docker_socket: networks` if that is intended",
+                others.join("`, `")
+            );
+        }
+        let is_wide = |it: &Listing| it.project == self.project.name && it.socket_shows_all == Some(true);
+        for (vm, _) in rows.iter().filter(|(_, row)| row.services.iter().any(is_wide)) {
+            let mut replicas = view.vms.get(vm).into_iter().flat_map(|vm| &vm.sides);
+            if let Some(old) = replicas.find(|replica| replica.program.starts_with("0.6.")) {
+                note!("warning: `{vm}` has release 0.6 on {}, which ignores `docker_socket: all`", old.host);
+            }
+        }
+        Ok(())
+    }
+
     /// Lists these services, whose VMs exist, and drops those whose VMs are gone.
     pub(super) async fn update_listings(&self, services: &[&Settings<'_>]) -> anyhow::Result<()> {
         let table = listings::table(&self.managed.writer.sessions);

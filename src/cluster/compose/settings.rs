@@ -392,6 +392,7 @@ impl<'a> Settings<'a> {
             ports: exposed.chain(published).collect(),
             has_health_check: self.has_health_check,
             has_socket: !docker_sockets.is_empty(),
+            socket_shows_all: self.service.socket_shows_all,
             depends_on: Some(dependencies(self.service)),
         }
     }

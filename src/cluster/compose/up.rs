@@ -239,7 +239,7 @@ impl<'a> Plan<'a> {
     /// Only after a success, because a notice may explain a failure. An error here does not undo that success.
     async fn finish(&self, stack: &Stack<'_>, notices: Notices) {
         let stored = notices.store(stack, self.options.services.is_empty()).await;
-        stored.unwrap_or_else(|error| note!("warning: {error:#}"));
+        stored.and(stack.warn_of_hidden_labels().await).unwrap_or_else(|error| note!("warning: {error:#}"));
     }
 
     async fn safeguard(&self, stack: &Stack<'_>) -> Option<Safeguard> {

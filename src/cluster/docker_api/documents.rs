@@ -1,12 +1,14 @@
 //! Describes services as the Docker Engine API describes containers. Variables, commands and mounts stay empty.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, UNIX_EPOCH};
+use std::net::{IpAddr, Ipv4Addr};
 
+use chrono::{DateTime, SecondsFormat};
 use lockstep_hypervisor::status::Health;
 use serde_json::{Value, json};
 
-use super::inventory::{Container, State, id_of};
+use super::container::{Container, State, id_of};
+use super::events::Event;
 
 pub const API_VERSION: &str = "1.47";
 /// The release of Docker with that API. Some clients compare it.
@@ -15,6 +17,34 @@ const ENGINE_VERSION: &str = "27.5.0";
 const MAX_PORTS: usize = 1024;
 const PREFIX: u8 = 17;
 
+/// A time in nanoseconds since 1970. An unknown one is Go's zero.
+fn time(ns: Option<u64>) -> String {
+    let time = ns.and_then(|ns| ns.try_into().ok()).map(DateTime::from_timestamp_nanos);
+    time.map_or("0001-01-01T00:00:00Z".into(), |time| time.to_rfc3339_opts(SecondsFormat::AutoSi, true))
+}
+
+/// It stands for the image's name, not for its contents.
+fn image_id(name: &str) -> String {
+    format!("sha256:{}", id_of(name))
+}
+
+/// `/images/ID/json`, and an entry of `/images/json`.
+pub fn image(name: &str) -> Value {
+    let (tags, digests) = match name.rsplit('/').next().unwrap_or(name) {
+        last if last.contains('@') => (vec![], vec![name]),
+        last if last.contains(':') => (vec![name.to_owned()], vec![]),
+        _ => (vec![format!("{name}:latest")], vec![]),
+    };
+    json!({
+        "Id": image_id(name),
+        "RepoTags": tags,
+        "RepoDigests": digests,
+        "Os": "linux",
+        "Architecture": "amd64",
+        "Config": { "Labels": {} },
+    })
+}
+
 impl State {
     pub fn name(self) -> &'static str {
         match self {
@@ -22,10 +52,6 @@ impl State {
             State::Restarting => "restarting",
             State::Exited => "exited",
         }
-    }
-
-    pub fn is_running(self) -> bool {
-        matches!(self, State::Running(_))
     }
 
     pub fn health(self) -> Option<&'static str> {
@@ -56,8 +82,21 @@ impl Container {
         ranges.flatten().take(MAX_PORTS).collect()
     }
 
+    /// The hosts' addresses and ports that lead to one of its ports.
+    fn bindings(&self, port: u16, protocol: &str) -> Vec<(IpAddr, u16)> {
+        let bindings = self.published.iter().filter_map(|ports| {
+            let (_, outer, _) = ports.pairs().find(|(own, _, inner)| *inner == port && own.to_string() == protocol)?;
+            Some((ports.ip().unwrap_or(Ipv4Addr::UNSPECIFIED.into()), outer))
+        });
+        bindings.collect()
+    }
+
+    fn ip(&self) -> String {
+        self.address.filter(|_| self.state.is_running()).map(|ip| ip.to_string()).unwrap_or_default()
+    }
+
     fn networks(&self) -> Value {
-        let address = if self.state.is_running() { self.address.to_string() } else { String::new() };
+        let address = self.ip();
         let names = [&self.listing.name, &self.listing.service];
         let endpoint =
             |name| json!({ "NetworkID": id_of(name), "IPAddress": address, "IPPrefixLen": PREFIX, "Aliases": names });
@@ -71,16 +110,23 @@ impl Container {
             (_, Some(health)) => format!("Up ({health})"),
             (State::Running(_), None) => "Up".into(),
             (State::Restarting, None) => "Restarting".into(),
-            (State::Exited, None) => "Exited".into(),
+            (State::Exited, None) => format!("Exited ({})", self.run.exit_code),
         };
-        let ports = self.ports().into_iter().map(|(port, protocol)| json!({ "PrivatePort": port, "Type": protocol }));
+        let mut ports = Vec::new();
+        for (port, protocol) in self.ports() {
+            let bindings = self.bindings(port, &protocol);
+            ports.extend(bindings.is_empty().then(|| json!({ "PrivatePort": port, "Type": protocol })));
+            let public = |(ip, outer)| json!({ "IP": ip, "PublicPort": outer, "PrivatePort": port, "Type": protocol });
+            ports.extend(bindings.into_iter().map(public));
+        }
         json!({
             "Id": self.id,
             "Names": [format!("/{}", self.listing.name)],
             "Image": self.listing.image,
+            "ImageID": image_id(&self.listing.image),
             "Command": "",
             "Created": self.created,
-            "Ports": Vec::from_iter(ports),
+            "Ports": ports,
             "Labels": self.labels(),
             "State": self.state.name(),
             "Status": status,
@@ -92,69 +138,70 @@ impl Container {
 
     /// `/containers/ID/json`.
     pub fn details(&self) -> Value {
-        let ports = |value: Value| {
-            Value::from_iter(self.ports().iter().map(|(port, protocol)| (format!("{port}/{protocol}"), value.clone())))
-        };
-        let (is_running, is_restarting) = (self.state.is_running(), self.state == State::Restarting);
-        let mut state = json!({ "Status": self.state.name(), "Running": is_running, "Restarting": is_restarting });
+        let (mut exposed, mut ports, mut bound) = (json!({}), json!({}), json!({}));
+        for (port, protocol) in self.ports() {
+            let (key, bindings) = (format!("{port}/{protocol}"), self.bindings(port, &protocol));
+            (exposed[&key], ports[&key]) = (json!({}), Value::Null);
+            if !bindings.is_empty() {
+                ports[&key] =
+                    bindings.iter().map(|(ip, outer)| json!({ "HostIp": ip, "HostPort": outer.to_string() })).collect();
+                bound[&key] = ports[&key].clone();
+            }
+        }
+        let mut state = json!({
+            "Status": self.state.name(),
+            "Running": self.state.is_running(),
+            "Restarting": self.state == State::Restarting,
+            "ExitCode": self.run.exit_code,
+            "StartedAt": time(self.run.started_ns),
+            "FinishedAt": time(self.run.finished_ns),
+        });
         if let Some(health) = self.state.health() {
             state["Health"] = json!({ "Status": health, "Log": [] });
         }
-        let config = json!({ "Image": self.listing.image, "Labels": self.labels(), "Env": [], "ExposedPorts": ports(json!({})) });
+        let config = json!({
+            "Hostname": self.hostname.as_deref().unwrap_or_default(),
+            "Image": self.listing.image,
+            "Labels": self.labels(),
+            "Env": [],
+            "ExposedPorts": exposed,
+        });
         json!({
             "Id": self.id,
             "Name": format!("/{}", self.listing.name),
-            "Created": humantime::format_rfc3339(UNIX_EPOCH + Duration::from_secs(self.created)).to_string(),
+            "Created": time(self.created.checked_mul(1_000_000_000)),
+            "Image": image_id(&self.listing.image),
             "State": state,
             "Config": config,
-            "HostConfig": { "NetworkMode": self.listing.networks.first() },
-            "NetworkSettings": { "Ports": ports(Value::Null), "Networks": self.networks() },
+            "HostConfig": { "NetworkMode": self.listing.networks.first(), "PortBindings": bound },
+            "NetworkSettings": { "Ports": ports, "Networks": self.networks() },
             "Mounts": [],
-        })
-    }
-
-    /// An entry of `/events`, with the fields of older versions too.
-    pub fn event(&self, action: &str) -> Value {
-        let (mut attributes, now) = (self.labels(), UNIX_EPOCH.elapsed().unwrap_or_default());
-        attributes.extend([("name".into(), self.listing.name.clone()), ("image".into(), self.listing.image.clone())]);
-        json!({
-            "Type": "container",
-            "Action": action,
-            "Actor": { "ID": self.id, "Attributes": attributes },
-            "scope": "local",
-            "time": now.as_secs(),
-            "timeNano": now.as_nanos() as u64,
-            "status": action,
-            "id": self.id,
-            "from": self.listing.image,
         })
     }
 }
 
-/// The actions that lead from one list to the next.
-pub fn changes<'a>(old: &'a [Container], new: &'a [Container]) -> Vec<(&'a Container, String)> {
-    let state_in = |all: &[Container], one: &Container| all.iter().find(|it| it.id == one.id).map(|it| it.state);
-    let mut actions = Vec::new();
-    for one in old.iter().filter(|one| state_in(new, one).is_none()).chain(new) {
-        let [before, after] = [old, new].map(|all| state_in(all, one));
-        let [ran, runs] = [before, after].map(|state| state.is_some_and(State::is_running));
-        let steps = [
-            (before.is_none(), "create"),
-            (runs && !ran, "start"),
-            (ran && !runs, "die"),
-            (after.is_none(), "destroy"),
-        ];
-        actions.extend(steps.into_iter().filter(|(happens, _)| *happens).map(|(_, action)| (one, action.to_owned())));
-        let health = after.and_then(State::health).filter(|_| before != after);
-        actions.extend(health.map(|health| (one, format!("health_status: {health}"))));
-    }
-    actions
+/// An entry of `/events`, with the fields of older versions too.
+pub fn event(Event { at_ns, action, container }: &Event) -> Value {
+    let (Container { id, listing, run, .. }, mut attributes) = (container, container.labels());
+    attributes.extend([("name".into(), listing.name.clone()), ("image".into(), listing.image.clone())]);
+    attributes.extend((action == "die").then(|| ("exitCode".into(), run.exit_code.to_string())));
+    json!({
+        "Type": "container",
+        "Action": action,
+        "Actor": { "ID": id, "Attributes": attributes },
+        "scope": "local",
+        "time": at_ns / 1_000_000_000,
+        "timeNano": at_ns,
+        "status": action,
+        "id": id,
+        "from": listing.image,
+    })
 }
 
 /// `/networks/ID`.
 pub fn network(name: &str, all: &[Container]) -> Value {
-    let members = all.iter().filter(|it| it.state.is_running() && it.listing.networks.contains(name));
-    let member = |it: &Container| json!({ "Name": it.listing.name, "IPv4Address": format!("{}/{PREFIX}", it.address) });
+    let members = all.iter().filter(|it| !it.ip().is_empty() && it.listing.networks.contains(name));
+    let member = |it: &Container| json!({ "Name": it.listing.name, "IPv4Address": format!("{}/{PREFIX}", it.ip()) });
     json!({
         "Name": name,
         "Id": id_of(name),

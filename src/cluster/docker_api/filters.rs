@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::inventory::{Container, id_of};
+use super::container::{Container, id_of};
 
 pub const OF_CONTAINERS: &[&str] = &["health", "id", "label", "name", "network", "status"];
 pub const OF_NETWORKS: &[&str] = &["driver", "id", "name", "scope"];

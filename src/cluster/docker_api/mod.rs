@@ -2,18 +2,22 @@
 //!
 //! | module | what is in it |
 //! | --- | --- |
-//! | `inventory` | follows the services that the VM may see, and their states |
+//! | `inventory` | follows the services that the VM may see |
+//! | `container` | observes their states |
+//! | `events` | keeps their changes |
 //! | `documents` | describes them as Docker would |
 //! | `filters` | the parameter `filters` |
 //! | `routes` | answers requests |
 
+mod container;
 mod documents;
+mod events;
 mod filters;
 mod inventory;
 mod routes;
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, OnceLock};
 
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -29,13 +33,13 @@ use self::inventory::Inventory;
 const MAX_CONNECTIONS: usize = 256;
 const MAX_HEAD_BYTES: usize = 64 << 10;
 
-/// The server for the VM with this name. It follows the cluster only while it has a client.
+/// The server for the VM with this name. It follows the cluster from its first client on, so a client that returns
+/// finds the events that it has missed.
 pub fn server(vm: &str, sessions: Arc<Sessions>) -> Server {
-    let (vm, shared, permits) = (vm.to_owned(), Mutex::new(Weak::new()), Arc::new(Semaphore::new(MAX_CONNECTIONS)));
+    let (vm, shared, permits) = (vm.to_owned(), OnceLock::new(), Arc::new(Semaphore::new(MAX_CONNECTIONS)));
     Arc::new(move |stream| {
-        let (mut shared, permits) = (shared.lock().unwrap_or_else(PoisonError::into_inner), permits.clone());
-        let inventory = shared.upgrade().unwrap_or_else(|| Arc::new(Inventory::start(vm.clone(), sessions.clone())));
-        *shared = Arc::downgrade(&inventory);
+        let inventory = shared.get_or_init(|| Arc::new(Inventory::start(vm.clone(), sessions.clone()))).clone();
+        let permits = permits.clone();
         let answer = service_fn(move |request: hyper::Request<_>| {
             let (inventory, head) = (inventory.clone(), request.into_parts().0);
             task::any(async move { Ok::<_, Infallible>(routes::answer(&head, &inventory).await) })

@@ -11,19 +11,24 @@ use hyper::body::{Bytes, Frame};
 use hyper::header::CONTENT_TYPE;
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
+use lockstep_machine::os::clock::wall_clock_ns;
 use serde_json::{Value, json};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
+use super::container::{Container, State, id_of};
 use super::documents::{self, API_VERSION};
+use super::events::{History, parse_time};
 use super::filters::{self, Filters};
-use super::inventory::{Container, Containers, Inventory, State, id_of};
+use super::inventory::Inventory;
 
 /// How long a request waits for the first list.
 const LIST_TIMEOUT: Duration = Duration::from_secs(20);
-const READ_ONLY: &str = "lockstep's Docker socket is read-only, and has only ping, version, info, containers, networks \
-                         and events: services are VMs, which `lockstep compose` manages";
+const READ_ONLY: &str = "lockstep's Docker socket is read-only, and has only ping, version, info, containers, images, \
+                         networks and events: services are VMs, which `lockstep compose` manages";
 
 type Body = UnsyncBoxBody<Bytes, Infallible>;
+type Containers = watch::Receiver<History>;
 type Refusal = (StatusCode, String);
 
 pub async fn answer(request: &Parts, inventory: &Inventory) -> Response<Body> {
@@ -41,8 +46,8 @@ fn whole(value: Value) -> Body {
 }
 
 async fn current(containers: &mut Containers) -> Result<Arc<[Container]>, Refusal> {
-    let known = timeout(LIST_TIMEOUT, containers.wait_for(Option::is_some)).await;
-    let known = known.ok().and_then(|known| known.ok()?.clone());
+    let known = timeout(LIST_TIMEOUT, containers.wait_for(|known| known.containers.is_some())).await;
+    let known = known.ok().and_then(|known| known.ok()?.containers.clone());
     known.ok_or((StatusCode::SERVICE_UNAVAILABLE, "the cluster's arbiters do not answer".into()))
 }
 
@@ -70,10 +75,30 @@ async fn route(request: &Parts, mut containers: Containers) -> Result<Body, Refu
         }
         ["containers", name, "json"] => {
             let all = current(&mut containers).await?;
-            // A program finds its own container by its host name, which lacks the number.
+            // A program finds its own container by its host name, which by default lacks the number.
             let named = |suffix| all.iter().find(|it| it.listing.name.strip_prefix(name) == Some(suffix));
-            let found = named("").or(named("-1")).or(all.iter().find(|it| it.id.starts_with(name)));
+            let own = all.iter().find(|it| it.is_own && it.hostname.as_deref() == Some(name));
+            let found = named("").or(own).or(named("-1")).or(all.iter().find(|it| it.id.starts_with(name)));
             whole(found.ok_or((StatusCode::NOT_FOUND, format!("No such container: {name}")))?.details())
+        }
+        ["images", "json"] => {
+            if parameter("filters").is_some_and(|text| text != "{}") || parameter("filter").is_some() {
+                return Err((StatusCode::BAD_REQUEST, "filters of images are not supported".into()));
+            }
+            let all = current(&mut containers).await?;
+            whole(
+                BTreeSet::from_iter(all.iter().map(|it| &*it.listing.image))
+                    .into_iter()
+                    .map(documents::image)
+                    .collect(),
+            )
+        }
+        ["images", ref name @ .., "json"] => {
+            let (name, all) = (name.join("/"), current(&mut containers).await?);
+            let (mut images, id) = (all.iter().map(|it| &it.listing.image), name.trim_start_matches("sha256:"));
+            let named = images.clone().find(|it| it.trim_end_matches(":latest") == name.trim_end_matches(":latest"));
+            let found = named.or_else(|| images.find(|it| id_of(it).starts_with(id)));
+            whole(documents::image(found.ok_or((StatusCode::NOT_FOUND, format!("No such image: {name}")))?))
         }
         ["networks"] => {
             let (filters, all) = (filters(filters::OF_NETWORKS)?, current(&mut containers).await?);
@@ -91,22 +116,39 @@ async fn route(request: &Parts, mut containers: Containers) -> Result<Body, Refu
             let found = known.get(name).or(known.iter().find(|it| id_of(it).starts_with(name)));
             whole(documents::network(found.ok_or((StatusCode::NOT_FOUND, format!("network {name} not found")))?, &all))
         }
-        ["events"] if parameter("until").is_some() => {
-            return Err((StatusCode::BAD_REQUEST, "`until` is not supported, because past events are not kept".into()));
+        ["events"] => {
+            let time = |name: &str| {
+                let invalid = || (StatusCode::BAD_REQUEST, format!("`{name}` must be in seconds since 1970"));
+                parameter(name).map(|text| parse_time(text).ok_or_else(invalid)).transpose()
+            };
+            let (filters, since, until) = (filters(filters::OF_EVENTS)?, time("since")?, time("until")?);
+            if until.is_some() && since > until {
+                return Err((StatusCode::BAD_REQUEST, "`since` is after `until`".into()));
+            }
+            current(&mut containers).await?;
+            let since = since.or(until.and(Some(0))).unwrap_or_else(|| containers.borrow().end_ns());
+            events(filters, since, until.unwrap_or(u64::MAX), containers)
         }
-        ["events"] => events(filters(filters::OF_EVENTS)?, current(&mut containers).await?, containers),
         _ => return Err(forbidden()),
     })
 }
 
-/// The changes since the `first` list, for ever.
-fn events(filters: Filters, first: Arc<[Container]>, containers: Containers) -> Body {
-    let stream = futures_util::stream::unfold((filters, first, containers), async |(filters, old, mut containers)| {
-        containers.changed().await.ok()?;
-        let new = containers.borrow_and_update().clone()?;
-        let changes = documents::changes(&old, &new).into_iter().filter(|(it, action)| filters.admit_event(it, action));
-        let lines = String::from_iter(changes.map(|(container, action)| format!("{}\n", container.event(&action))));
-        Some((Ok(Frame::data(Bytes::from(lines))), (filters, new, containers)))
-    });
+/// The events between two times, as they come.
+fn events(filters: Filters, since_ns: u64, until_ns: u64, mut containers: Containers) -> Body {
+    containers.mark_changed();
+    let stream = futures_util::stream::unfold(
+        (filters, since_ns, containers),
+        move |(filters, from_ns, mut containers)| async move {
+            let left = Duration::from_nanos(until_ns.saturating_sub(wall_clock_ns()));
+            timeout(left, containers.changed()).await.ok()?.ok()?;
+            let history = containers.borrow_and_update();
+            let due = history.events.iter().filter(|it| (from_ns..=until_ns).contains(&it.at_ns));
+            let admitted = due.filter(|it| filters.admit_event(&it.container, &it.action));
+            let lines = String::from_iter(admitted.map(|event| format!("{}\n", documents::event(event))));
+            let next_ns = from_ns.max(history.end_ns());
+            drop(history);
+            Some((Ok(Frame::data(Bytes::from(lines))), (filters, next_ns, containers)))
+        },
+    );
     StreamBody::new(stream).boxed_unsync()
 }

@@ -25,8 +25,18 @@ pub(crate) struct Listing {
     pub has_health_check: bool,
     /// Whether it mounts `docker.sock` itself.
     pub has_socket: bool,
+    /// Whether that shows the services of other networks too. `None`: it does not, by default. Release 0.6 drops it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub socket_shows_all: Option<bool>,
     /// The services that a rollback starts before it, each with whether it must be healthy. Release 0.6 drops them.
     pub depends_on: Option<BTreeMap<String, bool>>,
+}
+
+impl Listing {
+    /// Whether its socket shows the other service.
+    pub fn sees(&self, other: &Listing) -> bool {
+        self.has_socket && (self.socket_shows_all == Some(true) || !self.networks.is_disjoint(&other.networks))
+    }
 }
 
 /// The services of one VM.

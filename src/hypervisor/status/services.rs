@@ -1,6 +1,7 @@
 //! The services that share a VM, as its kernel shows them.
 
 use lockstep_abi::exec::pod::{self, Phase};
+use lockstep_machine::os::clock::wall_clock_ns;
 use serde::{Deserialize, Serialize};
 
 use super::Health;
@@ -27,6 +28,10 @@ pub struct ServiceStatus {
     pub ends_in_a_row: u32,
     /// The result of its health check.
     pub health: Option<Health>,
+    /// When it has last started, in nanoseconds since 1970, if this host has run the VM then.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub started_ns: Option<u64>,
 }
 
 impl ServiceStatus {
@@ -44,6 +49,7 @@ impl ServiceStatus {
             end: has_ended.then(|| format!("exited with status {exit_status}{why}")),
             ends_in_a_row,
             health: health.map(Health::from),
+            started_ns: None,
         })
     }
 }
@@ -61,6 +67,11 @@ impl Services {
     pub fn update(&mut self, text: &str, is_inherited: bool) {
         let now = text.split_inclusive('\n').filter_map(ServiceStatus::parse).collect();
         let (before, unknown) = (std::mem::replace(&mut self.now, now), ServiceStatus::default());
+        for new in &mut self.now {
+            let old = before.iter().find(|old| old.name == new.name).unwrap_or(&unknown);
+            let has_started = new.is_running && !old.is_running && !is_inherited;
+            new.started_ns = has_started.then(wall_clock_ns).or(old.started_ns);
+        }
         let is_news = |new: &&ServiceStatus| {
             let old = before.iter().find(|old| old.name == new.name).unwrap_or(&unknown);
             match new.end {
