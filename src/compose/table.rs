@@ -28,6 +28,11 @@ const fn supported(keys: &'static str, text: &'static str) -> Row {
     Row { keys, verdict: Verdict::Supported, text }
 }
 
+/// Keys whose own keys have rows, so the manual needs none for them.
+const fn section(keys: &'static str) -> Row {
+    supported(keys, "")
+}
+
 const fn warning(keys: &'static str, text: &'static str) -> Row {
     Row { keys, verdict: Verdict::Warning, text }
 }
@@ -59,37 +64,32 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
         refused("models", NO_MODELS),
     ]),
     (&["include"], &[
-        supported("path project_directory env_file", "the other project's files, directory and variables"),
+        supported("path project_directory env_file", "as in Docker"),
     ]),
     (&["services.*"], &[
         supported("image", "`PROJECT-SERVICE` if there is only `build`"),
-        supported("build", "a context, or a mapping"),
         supported("pull_policy", "`missing`, `if_not_present`, `always`, `never` or `build`"),
-        supported("command entrypoint", "a list, or a string that no shell reads"),
-        supported("environment env_file", "`environment` overrides the files"),
-        supported("user working_dir hostname stdin_open stop_signal stop_grace_period read_only shm_size ulimits volumes_from", "as in Docker"),
-        supported("container_name", "the VM's name; by default `PROJECT-SERVICE`"),
+        supported(
+            "user working_dir hostname stdin_open stop_signal stop_grace_period read_only shm_size ulimits volumes_from \
+             build command entrypoint environment env_file healthcheck depends_on restart networks profiles extends",
+            "as in Docker",
+        ),
+        supported("container_name", "the VM's name"),
         supported("ports", "TCP and UDP, also ranges of equal length"),
         supported("expose", "only documents: a network's services reach all ports"),
         supported("volumes", "see [mounts](#mounts)"),
-        supported("tmpfs", "an empty directory in memory; its options give a warning"),
+        supported("tmpfs", "its options give a warning"),
         supported("secrets configs", "read-only files in the image"),
-        supported("healthcheck", "overrides the image's"),
-        supported("depends_on", "the order of starting"),
         supported("links", "a dependency, and an alias in the shared networks"),
-        supported("restart", "`no`, `always`, `unless-stopped` or `on-failure[:COUNT]`"),
         supported("mem_limit", "the VM's memory"),
         supported("oom_score_adj", "ranks the services of a shared VM when its memory runs out"),
-        supported("networks", "`default` if there is none"),
         supported("network_mode", "`none`, `service:NAME`, [`host`](../guide/lan.md), or `bridge`, which is the network `PROJECT_bridge`"),
         supported("dns dns_search extra_hosts", "as in Docker, without loopback servers. `host-gateway` is whichever host runs the service"),
         supported("mac_address", "that of its [address on the LAN](../guide/lan.md)"),
         supported("labels", "a proxy reads them through [`docker.sock`](#dockersock)"),
         supported("sysctls", "those that the guest has; a refusal lists them"),
         supported("scale", "1, or 0 to remove the service"),
-        supported("profiles", "one must be active"),
-        supported("extends", "starts from another service"),
-        supported("deploy x-lockstep", "see their keys"),
+        section("deploy x-lockstep"),
         warning("init", "the guest's kernel reaps orphans itself"),
         warning("cap_add privileged", "root has all privileges in the VM, none on the host"),
         warning("cap_drop security_opt", "the VM isolates the service"),
@@ -128,7 +128,7 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
             "build the image yourself",
         ),
     ]),
-    (&["services.*.extends"], &[supported("service file", "the service, and its file")]),
+    (&["services.*.extends"], &[supported("service file", "as in Docker")]),
     (&["services.*.env_file"], &[supported("path required format", "the only `format` is `raw`")]),
     (&["services.*.ports"], &[
         supported("target published host_ip protocol", "without `published`, any free port"),
@@ -137,8 +137,8 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
     ]),
     (&["services.*.volumes"], &[
         supported("type", "`volume`, `bind` or `tmpfs`"),
-        supported("source target read_only", "as in the short syntax"),
-        supported("volume bind", "see their keys"),
+        supported("source target read_only", "as in Docker"),
+        section("volume bind"),
         warning("consistency", NOT_SHARED),
         warning("tmpfs", "only the VM's memory limits it"),
         refused("image", "copy the files into the service's image"),
@@ -153,7 +153,7 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
         warning("labels", "they are not kept"),
     ]),
     (&["services.*.secrets", "services.*.configs"], &[
-        supported("source target uid gid mode", "the default target is `/run/secrets/NAME`, or `/NAME` for a config"),
+        supported("source target uid gid mode", "as in Docker"),
     ]),
     (&["services.*.healthcheck"], &[
         supported("test interval timeout retries start_period start_interval disable", "as in Docker"),
@@ -163,14 +163,14 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
         supported("required restart", "as in Docker Compose"),
     ]),
     (&["services.*.networks.*"], &[
-        supported("aliases", "more names of the service in this network"),
+        supported("aliases", "as in Docker"),
         warning("priority gw_priority interface_name", "a VM has one network card"),
         supported("ipv4_address mac_address", "only in a `macvlan` network"),
         refused("ipv6_address link_local_ips driver_opts", NO_ADDRESSES),
     ]),
     (&["services.*.deploy"], &[
         supported("replicas", "1, or 0 to remove the service"),
-        supported("resources restart_policy", "see their keys"),
+        section("resources restart_policy"),
         only("mode", &["replicated"], "a service is one VM; remove it"),
         warning("endpoint_mode labels rollback_config update_config", "it is for Docker Swarm"),
         refused("placement", "write `require` or `avoid` in `x-lockstep`"),
@@ -179,7 +179,7 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
         supported("condition max_attempts", "they override `restart`"),
         warning("delay window", "it is for Docker Swarm"),
     ]),
-    (&["services.*.deploy.resources"], &[supported("limits reservations", "see their keys")]),
+    (&["services.*.deploy.resources"], &[section("limits reservations")]),
     (&["services.*.deploy.resources.limits"], &[
         supported("memory", "the same as `mem_limit`"),
         warning("cpus", ONE_VCPU),
@@ -191,13 +191,13 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
         refused("devices generic_resources", NO_DEVICES),
     ]),
     (&["x-lockstep", "services.*.x-lockstep"], &[
-        supported("backups", "the number of backups: 0 or 1"),
+        supported("backups", "0 or 1"),
         supported("log_quorum", "`W/N`, such as `2/3`: storage nodes keep the VM's log; or `none`"),
         supported("timeout", "the silence that makes a host suspect, such as `500ms`"),
         supported("cpu", "the guest's instruction sets, such as `x86-64-v2`"),
         supported("verify_outputs", "`true`: even an equal backup [verifies outputs](../guide/processors.md#verified-pairs)"),
         supported("avoid", "services whose hosts it must not share"),
-        supported("vm", "a name: services with the same one share a VM"),
+        supported("vm", "services with the same value share a VM"),
         supported("require", "labels that its hosts must have: a mapping, or a list of `KEY=VALUE`"),
     ]),
     (&["services.*.x-lockstep"], &[
@@ -206,7 +206,7 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
     ]),
     (&["x-lockstep"], &[supported("snapshots", "the project's [scheduled backups](../guide/backups.md)")]),
     (&["x-lockstep.snapshots"], &[
-        supported("at every", "times of day, such as `03:00` or `03:00,15:00`; or an interval, such as `6h`"),
+        supported("at every", "times of day, such as `03:00,15:00`; or an interval, such as `6h`"),
         supported("timezone", "such as `Europe/Paris`; by default that of the computer that creates the schedule"),
         supported("keep", "counts for `last`, `hourly`, `daily`, `weekly`, `monthly` and `yearly`"),
         supported("to env_file", "a restic repository, and a file with its credentials"),
@@ -227,7 +227,7 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
         warning("attachable", "it is for Docker Swarm"),
     ]),
     (&["volumes.*"], &[
-        supported("x-lockstep", "see its keys"),
+        section("x-lockstep"),
         only("driver", &["local"], "lockstep keeps volumes itself; remove it"),
         refused("driver_opts", "mount the directory itself"),
     ]),

@@ -27,7 +27,7 @@ fn the_manual_has_the_tables_of_keys() {
         for (places, rows) in TABLE {
             let mut places =
                 if *places == [""] { "the top level ".to_owned() } else { code(places.iter().copied(), ", ") + " " };
-            for row in rows.iter().filter(|row| heading(&row.verdict) == heading(&verdict)) {
+            for row in rows.iter().filter(|row| !row.text.is_empty() && heading(&row.verdict) == heading(&verdict)) {
                 let mut keys = code(row.keys(), ", ");
                 if let Verdict::Only(values) = row.verdict {
                     keys += &format!(", unless {}", code(values.iter().copied(), " or "));
