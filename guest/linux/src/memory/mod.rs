@@ -354,6 +354,9 @@ impl Memory {
     fn insert(&mut self, start: u64, area: Area) {
         let end = area.end;
         self.tripwires.note_area(&area);
+        if let Backing::Pages(pages, _) = &area.backing {
+            pages.code.note_area(start..end);
+        }
         self.areas.insert(start, area);
         self.merge(start);
         self.merge(end);

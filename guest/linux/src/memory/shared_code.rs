@@ -5,7 +5,7 @@
 
 use alloc::collections::BTreeMap;
 use alloc::rc::Rc;
-use core::cell::RefCell;
+use core::cell::{Cell, RefCell};
 use core::ops::Range;
 
 use lockstep_runtime::safepoint;
@@ -16,19 +16,30 @@ use super::page_map::{Access, Mapping};
 use super::pages::Pages;
 use super::{Backing, Memory, spaces};
 
-/// The pages of one shared memory that have been executed, and whether a mapping of each may be writable.
+/// The code in one shared memory.
 #[derive(Default)]
-pub(super) struct SharedCode(RefCell<BTreeMap<u64, bool>>);
+pub(super) struct SharedCode {
+    /// The pages that have been executed, and whether a mapping of each may be writable.
+    executed: RefCell<BTreeMap<u64, bool>>,
+    /// Covers the memory's addresses in all processes. Forked ones have the same, among hundreds of other areas.
+    addresses: Cell<Option<(u64, u64)>>,
+}
 
 impl SharedCode {
+    /// A process maps the memory here.
+    pub(super) fn note_area(&self, new: Range<u64>) {
+        let (start, end) = self.addresses.get().unwrap_or((new.start, new.end));
+        self.addresses.set(Some((start.min(new.start), end.max(new.end))));
+    }
+
     /// Whether page `index` has been executed. Then only a write fault makes a mapping of it writable.
     pub(super) fn contains(&self, index: u64) -> bool {
-        self.0.borrow().contains_key(&index)
+        self.executed.borrow().contains_key(&index)
     }
 
     /// These pages are freed.
     pub(super) fn forget(&self, range: Range<u64>) {
-        self.0.borrow_mut().extract_if(range, |_, _| true).for_each(drop);
+        self.executed.borrow_mut().extract_if(range, |_, _| true).for_each(drop);
     }
 }
 
@@ -37,7 +48,7 @@ impl Memory {
     pub(super) fn before_shared_execution(&self, page: u64) {
         let Some((pages, index)) = self.shared_page(page) else { return };
         // Its own mapping stays writable, or an instruction that writes to its own page would fault forever.
-        let had_writers = pages.code.0.borrow_mut().insert(index, self.is_present(page, true)).unwrap_or(true);
+        let had_writers = pages.code.executed.borrow_mut().insert(index, self.is_present(page, true)).unwrap_or(true);
         if had_writers {
             let protect = |old: Mapping| Mapping { access: old.access.min(Access::Read), ..old };
             self.change_in_others(pages, index, protect);
@@ -51,7 +62,7 @@ impl Memory {
     pub(super) fn before_shared_write(&self, page: u64) -> Stale {
         let code = self.shared_page(page).filter(|(pages, index)| pages.code.contains(*index));
         let Some((pages, index)) = code else { return Stale::Nothing };
-        pages.code.0.borrow_mut().insert(index, true);
+        pages.code.executed.borrow_mut().insert(index, true);
         self.change_in_others(pages, index, |old| Mapping::new(old.frame, old.access, false));
         // The writing instruction may be in an alias of the page, so that stays executable until its next `mprotect`.
         self.change_mappings(pages, index, |at, old| {
@@ -77,8 +88,9 @@ impl Memory {
     /// The same in this one. Returns whether any has changed.
     fn change_mappings(&self, pages: &Rc<Pages>, index: u64, with: impl Fn(u64, Mapping) -> Mapping) -> bool {
         safepoint();
+        let (lowest, highest) = pages.code.addresses.get().unwrap_or_default();
         let mut changed = false;
-        for (start, area) in self.areas() {
+        for (start, area) in self.areas_in(&(lowest..highest)) {
             if let Backing::Pages(own, first) = &area.backing
                 && Rc::ptr_eq(own, pages)
                 && let Some(offset) = index.checked_sub(*first).filter(|&offset| offset < (area.end - start) / PAGE)
