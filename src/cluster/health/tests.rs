@@ -6,7 +6,9 @@ use std::time::Duration;
 use lockstep_arbiter::Claim;
 use lockstep_hypervisor::status::details::{SafeModeCause, SnapshotStatus};
 use lockstep_hypervisor::status::services::ServiceStatus;
-use lockstep_hypervisor::status::{ArbiterStatus, Health, LogKindStatus, LogNodeStatus, LogStatus, Role, Status};
+use lockstep_hypervisor::status::{
+    ArbiterStatus, GuestState, Health, LogKindStatus, LogNodeStatus, LogStatus, Role, Status,
+};
 use lockstep_replication::phase::Phase;
 use lockstep_store::catalogue::{NodeRecord, Owner};
 use lockstep_store::chain::config::Config;
@@ -72,7 +74,8 @@ fn cluster(hosts: usize) -> Observation {
     {
         let (peer, control) = (Some(peer.into()), host.into());
         vm.sides.push(Replica { host: host.into(), role, state, generation: 1, peer, control, ..Replica::default() });
-        seen.figures.insert(host.into(), Ok(Box::new(Status { role, state, ..Status::default() })));
+        seen.figures
+            .insert(host.into(), Ok(Box::new(Status { role, state, guest: GuestState::Running, ..Status::default() })));
     }
     view.vms.insert("db".into(), vm);
     Observation { roster: Some(Arc::new(roster)), view: Arc::new(view), ..seen }
@@ -123,6 +126,17 @@ fn a_healthy_cluster_has_no_findings_with_or_without_a_roster() {
             assert_eq!((health.findings, health.survives), (Vec::new(), survives));
             assert_eq!((health.vms["db"].state, health.machines.len()), (VmState::Protected, hosts));
         }
+    }
+}
+
+#[test]
+fn a_pair_whose_guest_has_not_started_is_not_protected() {
+    for (guest, state) in [(GuestState::Starting, VmState::Waiting), (GuestState::Running, VmState::Protected)] {
+        let health = after(|seen| {
+            let primary = status(seen, "a");
+            (primary.guest, primary.arbiter) = (guest, Some(ArbiterStatus::default()));
+        });
+        assert_eq!(health.vms["db"].state, state);
     }
 }
 

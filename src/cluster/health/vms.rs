@@ -156,6 +156,11 @@ impl Case<'_> {
         Some(format!("it waits for {}", self.status(replica)?.blocked_by()?))
     }
 
+    /// Whether its guest has yet to start. A pair forms first, and then waits for the storage nodes to begin its log.
+    fn is_starting(&self, runner: &Replica) -> bool {
+        self.status(runner).is_some_and(|status| status.arbiter.is_some() && status.guest == GuestState::Starting)
+    }
+
     fn is_silent(&self, replica: &Replica) -> bool {
         self.seen.figures.get(&replica.control).is_some_and(Result::is_err)
     }
@@ -305,6 +310,7 @@ impl Case<'_> {
         let state = match self.vm.condition() {
             Condition::Down => VmState::Down,
             Condition::Waiting => VmState::Waiting,
+            _ if runner.is_some_and(|runner| self.is_starting(runner)) => VmState::Waiting,
             _ if has(|it| matches!(it, Problem::RunnerSilent { .. })) => VmState::Unknown,
             _ if dependencies.stopped.iter().any(|harm| stalls(harm) && self.suffers(harm)) => VmState::Stalled,
             _ if has(|it| matches!(it, Problem::Unhealthy { .. })) => VmState::Unhealthy,

@@ -171,7 +171,7 @@ impl Managed {
 
     /// The console ports of a VM's hosts. The host that runs it comes first.
     pub(crate) async fn consoles(&self, name: &str) -> anyhow::Result<Vec<String>> {
-        Ok(consoles::follow(name, &self.arbiter).await?.borrow().clone())
+        Ok(consoles::follow_registered(name, &self.arbiter).await?.borrow().clone())
     }
 
     /// The specification of a VM, and its placement on hosts.
@@ -192,7 +192,7 @@ impl Managed {
         let mut views = self.following.views();
         let (mut reported, mut silent, mut down) = (String::new(), false, None);
         let (mut boots, mut arrived_at) = (before.runner().is_none(), None);
-        let (mut running_since, mut has_run) = (None, false);
+        let (mut running_since, mut has_run, mut is_reported_late) = (None::<Instant>, false, false);
         let mut interrupted = std::pin::pin!(lockstep_hypervisor::process::signalled());
         loop {
             let now = views.borrow_and_update().clone();
@@ -222,7 +222,18 @@ impl Managed {
                     let runner = vm.runner().filter(|_| has_arrived && boots && until == Until::AsSpecified);
                     arrived_at = runner.map(|_| arrived_at.unwrap_or_else(Instant::now));
                     let is_young = match runner.zip(arrived_at) {
-                        Some((runner, at)) => at.elapsed() < STARTED_AFTER || has_ended(runner).await,
+                        Some((runner, at)) => match guest_state(runner).await {
+                            // Its pair has formed, but its log has not begun.
+                            Some(GuestState::Starting) => {
+                                let is_late = running_since.is_some_and(|since| since.elapsed() >= 2 * STARTED_AFTER);
+                                if is_late && !std::mem::replace(&mut is_reported_late, true) {
+                                    note!("waiting for the guest of `{name}` to start (lockstep status {name})");
+                                }
+                                arrived_at = Some(Instant::now());
+                                true
+                            }
+                            state => at.elapsed() < STARTED_AFTER || matches!(state, Some(GuestState::Ended(_))),
+                        },
                         None => false,
                     };
                     if line != reported && !self.is_quiet && is_sure && !is_young {
@@ -259,16 +270,14 @@ impl Managed {
     }
 }
 
-/// Whether a replica says that its guest has ended. Its record changes only when the last outputs have left.
-async fn has_ended(runner: &Replica) -> bool {
-    let status = request::status(&runner.control, REPLICA_PATIENCE).await;
-    status.is_ok_and(|status| matches!(status.guest, GuestState::Ended(_)))
+/// What a replica says of its guest. Its record changes before that starts, and only when the last outputs have left.
+async fn guest_state(runner: &Replica) -> Option<GuestState> {
+    Some(request::status(&runner.control, REPLICA_PATIENCE).await.ok()?.guest)
 }
 
-/// Whether a replica says that its guest has not ended.
+/// Whether a replica says that its guest has started, and not ended.
 async fn guest_runs(runner: &Replica) -> bool {
-    let status = request::status(&runner.control, REPLICA_PATIENCE).await;
-    status.is_ok_and(|status| !matches!(status.guest, GuestState::Ended(_)))
+    guest_state(runner).await.is_some_and(|state| !matches!(state, GuestState::Starting | GuestState::Ended(_)))
 }
 
 /// Whether a VM runs without a backup, and the agents have no host to try for one.

@@ -36,7 +36,7 @@ fn is_awaited(status: &Status<String>, condition: &str) -> bool {
 }
 
 async fn order(managed: &Managed, vm: &str, verb: &str, container: &str) -> anyhow::Result<Vec<Status<String>>> {
-    let hosts = consoles::follow(vm, &managed.arbiter).await?;
+    let hosts = consoles::follow_registered(vm, &managed.arbiter).await?;
     let answer = Order { verb, container, argument: 0 }.give(hosts, ANSWER_TIMEOUT).await?;
     answer.lines().map(Status::parse).collect::<Option<_>>().context("its answer is not valid")
 }

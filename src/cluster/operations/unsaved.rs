@@ -20,7 +20,7 @@ pub(crate) async fn warn(managed: &Managed, vm: &str, container: &str, who: &str
     let ask = async {
         let runner = managed.view().ok()?.vms.get(vm)?.runner()?.clone();
         request::status(&runner.control, TIMEOUT).await.ok().filter(|status| status.guest == GuestState::Running)?;
-        let hosts = consoles::follow(vm, &managed.arbiter).await.ok()?;
+        let hosts = consoles::follow_registered(vm, &managed.arbiter).await.ok()?;
         Order { verb: pod::UNSAVED, container, argument: 0 }.give(hosts, TIMEOUT).await.ok()
     };
     let answer = timeout(TIMEOUT, ask).await.ok().flatten().unwrap_or_default();

@@ -22,16 +22,21 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// The console ports of a machine's hosts, now and after each change.
 pub type Consoles = watch::Receiver<Vec<String>>;
 
-/// Finds the VM `name` at the arbiter `uri`.
+/// Finds the VM `name` at the arbiter `uri`. If an ensemble has none, it may be a VM of `run` on this host.
 pub async fn follow(name: &str, uri: &ArbiterUri) -> anyhow::Result<Consoles> {
+    if let (ArbiterUri::ZooKeeper(_), Some(address)) = (uri, local_vms::find(name).transpose())
+        && !reader::look(uri).await?.vms.contains_key(name)
+    {
+        return Ok(watch::channel(vec![address?]).1);
+    }
+    follow_registered(name, uri).await
+}
+
+/// Finds it only at the arbiter.
+pub(crate) async fn follow_registered(name: &str, uri: &ArbiterUri) -> anyhow::Result<Consoles> {
     if let ArbiterUri::ZooKeeper(_) = uri {
         let sessions = reader::open(uri)?;
         let view = look_through(&sessions).await?;
-        if !view.vms.contains_key(name)
-            && let Some(address) = local_vms::find(name)?
-        {
-            return Ok(watch::channel(vec![address]).1);
-        }
         ensure!(view.vms.contains_key(name), "there is no VM `{name}` in {uri} (lockstep vms)");
         let (sender, consoles) = watch::channel(consoles_in(&view, name));
         ensure!(!consoles.borrow().is_empty(), "no host runs `{name}` (lockstep vms)");

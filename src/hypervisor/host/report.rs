@@ -118,6 +118,10 @@ pub(super) fn primary(
     let waits_for = match protocol.state() {
         State::Waiting => Some(format!("a backup, to start the guest: {}", how_to_connect(host))),
         State::Claiming(_) | State::Asking(_) => Some(arbiter_answer(host)),
+        // The pair has agreed on the start, which the machine log still holds up.
+        State::Protected | State::Unprotected | State::Transferring if host.guest.is_none() => {
+            Some("the storage nodes to begin its log, to start the guest".into())
+        }
         // The event log has already explained how to protect it.
         State::Unprotected | State::Transferring => join_waits_for,
         State::Preparing

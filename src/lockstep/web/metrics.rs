@@ -210,7 +210,7 @@ pub fn of_replica(metrics: &mut Metrics, status: &Status) {
     );
     for (name, help, value) in [
         ("lockstep_vm_protected", "Whether the VM would survive the loss of this host", {
-            (status.role != Role::Backup).then(|| flag(status.role == Role::Primary))
+            (status.role != Role::Backup).then(|| flag(status.role == Role::Primary && status.blocked_by().is_none()))
         }),
         (
             "lockstep_vm_memory_bytes",
