@@ -139,4 +139,12 @@ fn every_daemon_tells_how_it_is() {
             (json(site, "/api/cluster")["vms"][0]["condition"] == "protected").then_some(())
         });
     }
+
+    // The headline names each state, the worst first.
+    agents.does("protect alone --memory 64 --backups 0 --guest idle").unwrap();
+    agents.does("protect homeless --memory 64 --no-wait --require rack=none --guest idle").unwrap();
+    eventually("all are listed", || json(&sites[0], "/api/cluster")["vms"].get(2).map(drop));
+    let page = browse(&format!("{}/#web", sites[0]), "--dump-dom");
+    assert!(page.contains("<title>1 of 3 VMs is down, 1 is unprotected<"), "{page}");
+    assert!(page.contains(r#"data-is="image">transcript<"#) && page.contains(r#"data-is="uptime">"#), "{page}");
 }

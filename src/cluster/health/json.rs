@@ -3,6 +3,7 @@
 use lockstep_hypervisor::host::events::Event;
 use serde_json::{Value, json};
 
+use super::summary::Summary;
 use super::{Assessment, Observation, Subject};
 use crate::records::Replica;
 use crate::scheduling::advice::advice;
@@ -25,6 +26,7 @@ pub fn host_json(name: &str, host: &HostView) -> Value {
 /// A VM with its assessment, for programs.
 pub fn assessed_vm_json(seen: &Observation, health: &Assessment, name: &str) -> Value {
     let (mut json, vm) = (vm_json(&seen.view, name, &seen.view.vms[name], &seen.figures), &health.vms[name]);
+    Summary::of(seen, name).add_to(&mut json);
     json["state"] = json!(vm.state);
     json["address"] = json!(seen.addresses.get(name));
     json["verifies_outputs"] = json!(seen.pairs.get(name).map(|pair| pair.verifies_outputs));

@@ -21,6 +21,7 @@
 //! | `storage` | the state of volumes and machine logs |
 //! | `vms` | the state of VMs |
 //! | `check` | reads the records, and has all processes asked |
+//! | `summary` | a VM's image, ports and uptime |
 //! | [`json`] | hosts, VMs and events as `--json` and the HTTP API show them |
 
 mod check;
@@ -38,6 +39,8 @@ mod scheduled;
 mod services;
 mod snapshots;
 mod storage;
+#[doc(hidden)]
+pub mod summary;
 mod survival;
 #[cfg(test)]
 mod tests;

@@ -9,7 +9,7 @@ use lockstep_arbiter::ensemble::Server;
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::address::AddressFault;
-use lockstep_hypervisor::status::details::{Details, PairStatus, SafeModeCause, SnapshotStatus};
+use lockstep_hypervisor::status::details::{Description, Details, PairStatus, SafeModeCause, SnapshotStatus};
 use lockstep_hypervisor::status::services::ServiceStatus;
 use lockstep_hypervisor::status::space::GuestMemory;
 use lockstep_store::catalogue::{Catalogue, CatalogueError, Known, VolumeRecord};
@@ -60,6 +60,8 @@ pub struct Observation {
     pub(super) snapshots: BTreeMap<String, SnapshotStatus>,
     /// The memory of guests, by VM.
     pub(super) memories: BTreeMap<String, GuestMemory>,
+    /// What the hosts that run VMs say of their guests, by VM.
+    pub(super) descriptions: BTreeMap<String, Description>,
     /// The services of shared VMs, by VM.
     pub(super) services: BTreeMap<String, Vec<ServiceStatus>>,
     /// How the VMs get along with other processors.
@@ -131,6 +133,7 @@ impl Observation {
                 .collect(),
             snapshots: details.iter().filter_map(|(vm, it)| Some((vm.clone(), it.snapshots.clone()?))).collect(),
             memories: details.iter().filter_map(|(vm, it)| Some((vm.clone(), it.guest_memory.clone()?))).collect(),
+            descriptions: details.iter().map(|(vm, it)| (vm.clone(), description(it))).collect(),
             pairs: details.into_iter().map(|(vm, it)| (vm, it.pair)).collect(),
             ..Observation::default()
         }
@@ -186,6 +189,12 @@ impl Observation {
             ..replicas
         }
     }
+}
+
+fn description(details: &Details) -> Description {
+    // Replicas up to 0.6 have the time only in the names of their files.
+    let boot_time_ns = details.description.boot_time_ns.or(details.storing.map(|it| it.boot).filter(|ns| *ns > 0));
+    Description { boot_time_ns, ..details.description.clone() }
 }
 
 /// Runs the questions at once, and collects the answers of those that get one.

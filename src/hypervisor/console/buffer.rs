@@ -339,6 +339,11 @@ impl ConsoleBuffer {
         self.lock().boot = boot_time_ns;
     }
 
+    /// That time, if it was set.
+    pub(crate) fn boot_time_ns(&self) -> Option<u64> {
+        Some(self.lock().boot).filter(|ns| *ns > 0)
+    }
+
     /// The files have all output that this host is to store.
     pub(super) fn note_stored(&self) {
         self.lock().stored_at_ns = Some(boot_clock_ns());

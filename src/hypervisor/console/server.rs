@@ -383,6 +383,7 @@ fn answer_status(shared: &Shared, out: &mut Vec<u8>) {
             .guest_memory()
             .filter(|_| matches!(status.role, Role::Primary | Role::Unprotected)),
         pair: shared.control.pair_status(),
+        description: shared.control.description(),
         services: if status.role == Role::Backup {
             Vec::new()
         } else {

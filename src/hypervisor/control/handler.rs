@@ -12,7 +12,7 @@ use super::hold::HeldWrites;
 use crate::console_port::wire::{Answer, Command, Reader};
 use crate::status::Status;
 use crate::status::address::AddressFault;
-use crate::status::details::{PairStatus, SafeModeCause, SnapshotStatus};
+use crate::status::details::{Description, PairStatus, SafeModeCause, SnapshotStatus};
 
 /// Answers requests about the machine. Its methods run on the server's thread and must not block.
 pub trait ControlHandler: Send + Sync {
@@ -51,6 +51,11 @@ pub trait ControlHandler: Send + Sync {
         None
     }
 
+    /// What lists show of the guest.
+    #[doc(hidden)]
+    fn description(&self) -> Description {
+        Description::default()
+    }
     /// Executes `command` for the client `requester`.
     fn command(&self, command: Command, requester: &Requester) -> Result<Pending, ControlError>;
     /// Takes a snapshot for the client `requester`. Returns the frames of a log that starts from it. If the last one is

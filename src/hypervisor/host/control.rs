@@ -31,7 +31,7 @@ use crate::migration::{VmHandle, snapshot};
 use crate::net::port::Port;
 use crate::net::user::tunnel;
 use crate::status::address::AddressFault;
-use crate::status::details::{PairStatus, SafeModeCause, SnapshotStatus};
+use crate::status::details::{Description, PairStatus, SafeModeCause, SnapshotStatus};
 use crate::status::{GuestState, Health, Meter, Role, Status, VolumeStatus};
 
 /// A request of the operator to a host's driver.
@@ -151,6 +151,7 @@ pub struct HostControl {
     snapshot_status: Mutex<Option<SnapshotStatus>>,
     settings: OnceLock<ReplicaSettings>,
     pair_status: Mutex<PairStatus>,
+    image: Mutex<Option<String>>,
 }
 
 /// Maximum number of events that wait for a receiver.
@@ -188,6 +189,7 @@ impl HostControl {
             snapshot_status: Mutex::new(None),
             settings: OnceLock::new(),
             pair_status: Mutex::default(),
+            image: Mutex::default(),
         })
     }
 
@@ -347,6 +349,12 @@ impl HostControl {
         *self.pair_status.lock().unwrap_or_else(PoisonError::into_inner) = status;
     }
 
+    /// Says what this host has booted.
+    #[doc(hidden)]
+    pub fn set_image(&self, image: Option<String>) {
+        *self.image.lock().unwrap_or_else(PoisonError::into_inner) = image;
+    }
+
     /// The VM's events from now on, as this host sees them.
     pub fn events(&self) -> broadcast::Receiver<Event> {
         self.events.subscribe()
@@ -498,6 +506,13 @@ impl ControlHandler for HostControl {
 
     fn address_fault(&self) -> Option<AddressFault> {
         self.network.lock().unwrap_or_else(PoisonError::into_inner).as_ref()?.address_fault()
+    }
+
+    fn description(&self) -> Description {
+        let network = self.network.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let image = self.image.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let ports = network.map(|port| port.published()).unwrap_or_default();
+        Description { image, ports, boot_time_ns: self.console.boot_time_ns() }
     }
 
     fn has_lost_writes(&self) -> bool {

@@ -168,6 +168,11 @@ impl Port {
         self.service.publish(listeners);
     }
 
+    /// Those ports, as `--publish` takes them.
+    pub(crate) fn published(&self) -> Vec<String> {
+        lock(&self.service.published).clone()
+    }
+
     /// Tells [`run`](Self::run) where to find the guest's neighbours, if it is a member of a network.
     pub fn set_directory(&self, directory: Directory) {
         *lock(&self.service.directory) = Some(directory);

@@ -42,6 +42,9 @@ pub struct Details {
     #[doc(hidden)]
     #[serde(flatten)]
     pub pair: PairStatus,
+    /// What lists show of the guest.
+    #[doc(hidden)]
+    pub description: Description,
 }
 
 /// How a guest gets along with other processors.
@@ -55,6 +58,19 @@ pub struct PairStatus {
     pub any_cpu: bool,
     /// Whether it has a backup that reproduces each output before that leaves.
     pub verifies_outputs: bool,
+}
+
+/// What lists show of a guest.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Description {
+    /// What `run` or `record` has booted.
+    pub image: Option<String>,
+    /// The ports that this process has opened for it, as `--publish` takes them.
+    pub ports: Vec<String>,
+    /// When the guest of a pair has booted, in nanoseconds since 1970 UTC.
+    pub boot_time_ns: Option<u64>,
 }
 
 /// What keeps a host from shortening its machine log.

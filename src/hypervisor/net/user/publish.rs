@@ -243,12 +243,38 @@ impl Listener {
     pub fn take_only_unicast(&mut self) {
         self.is_unicast_only = true;
     }
+
+    fn protocol(&self) -> Protocol {
+        if matches!(self.socket, Bound::Tcp(_)) { Protocol::Tcp } else { Protocol::Udp }
+    }
+
+    /// Open ports as `--publish` takes them, with neighbours joined into ranges.
+    pub(super) fn describe(listeners: &[Listener]) -> Vec<String> {
+        /// They must fit into a status.
+        const MAX_RANGES: usize = 64;
+        let mut all = Vec::<Ports>::new();
+        for listener in listeners {
+            let ip = Some(listener.address.ip()).filter(|ip| !ip.is_unspecified());
+            let (outer, inner, protocol) = (listener.address.port(), listener.guest_port, listener.protocol());
+            // A step of 0 is the same port for IPv6.
+            if let Some(Ports { host: Some(host), guest, .. }) =
+                all.last_mut().filter(|last| (last.ip, last.protocol) == (ip, protocol))
+                && let step @ Some(0 | 1) = outer.checked_sub(*host.end())
+                && step == inner.checked_sub(*guest.end())
+            {
+                (*host, *guest) = (*host.start()..=outer, *guest.start()..=inner);
+            } else {
+                all.push(Ports::one(ip, outer, inner, protocol));
+            }
+        }
+        let rest = (all.len() > MAX_RANGES).then(|| "…".into());
+        all.iter().take(MAX_RANGES).map(Ports::to_string).chain(rest).collect()
+    }
 }
 
 impl fmt::Display for Listener {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let protocol = if matches!(self.socket, Bound::Tcp(_)) { Protocol::Tcp } else { Protocol::Udp };
-        write!(f, "port {}/{protocol} is at {}", self.guest_port, self.address)
+        write!(f, "port {}/{} is at {}", self.guest_port, self.protocol(), self.address)
     }
 }
 

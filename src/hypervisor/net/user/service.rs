@@ -19,6 +19,8 @@ use crate::net::port::{Port, lock};
 #[derive(Default)]
 pub struct Service {
     listeners: Mutex<Vec<Listener>>,
+    /// What they were, for lists.
+    pub published: Mutex<Vec<String>>,
     pub directory: Mutex<Option<Directory>>,
     pub docker_api: OnceLock<super::docker::Server>,
     /// A change stops the thread, which then drops its receivers.
@@ -36,6 +38,7 @@ impl Drop for Running<'_> {
 
 impl Service {
     pub fn publish(&self, mut listeners: Vec<Listener>) {
+        lock(&self.published).extend(Listener::describe(&listeners));
         lock(&self.listeners).append(&mut listeners);
     }
 
