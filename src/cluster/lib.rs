@@ -22,6 +22,7 @@
 //! | `docker_api` | answers at a service's `docker.sock` |
 //! | `compose` | runs the services of a Compose project as VMs |
 //! | `backups` | takes scheduled snapshots, copies them into restic repositories, and restores them |
+//! | `lookup` | finds the VM or the volume that a name means: in the cluster, or on this machine |
 //! | `prune` | removes the pulled images that nothing needs |
 //! | `released` | keeps the paths of earlier releases working |
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
@@ -47,6 +48,8 @@ pub mod health;
 #[doc(hidden)]
 pub mod launch_settings;
 pub mod local_system;
+#[doc(hidden)]
+pub mod lookup;
 #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
 pub mod membership;
 #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]

@@ -29,6 +29,7 @@ mod linux_memory;
 mod linux_network;
 mod linux_volume;
 mod linux_wraps;
+mod lookup;
 mod named_volumes;
 mod neighbours;
 mod networks;

@@ -64,7 +64,7 @@ fn errors_are_named() {
         let said = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success() && said.contains(what) && said.lines().count() == 1, "{arguments:?}: {said}");
     };
-    says(&["volume", "list"], false, "--arbiter");
+    says(&["volume", "status", "absent"], false, "--arbiter");
     says(&["volume", "status", "v"], true, "no volume `v`");
     says(&["volume", "snapshot", "v", "monday"], true, "no volume `v`");
     says(&["volume", "delete", "v@monday"], true, "no volume `v`");

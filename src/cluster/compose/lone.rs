@@ -167,10 +167,24 @@ pub(crate) async fn open() -> anyhow::Result<(Managed, InUse)> {
     Ok((managed, InUse { _lock: lock }))
 }
 
+fn is_used() -> bool {
+    volumes::data_directory("compose").is_ok_and(|directory| directory.join("host/arbiter").exists())
+}
+
 /// The same, unless this user has never had one.
 pub(crate) async fn open_if_used() -> anyhow::Result<Option<(Managed, InUse)>> {
-    let is_used = volumes::data_directory("compose").is_ok_and(|directory| directory.join("host/arbiter").exists());
-    if is_used { open().await.map(Some) } else { Ok(None) }
+    if is_used() { open().await.map(Some) } else { Ok(None) }
+}
+
+/// Its arbiter. Unless `may_start`, only if that runs.
+pub(crate) async fn reach(may_start: bool) -> anyhow::Result<Option<(ArbiterUri, InUse)>> {
+    if may_start || !is_used() {
+        return Ok(open_if_used().await?.map(|(managed, in_use)| (managed.arbiter, in_use)));
+    }
+    let host = Host::open()?;
+    let lock = host.file("commands.lock")?;
+    lock.lock_shared()?;
+    Ok(host.arbiter_listens()?.then_some((host.arbiter()?, InUse { _lock: lock })))
 }
 
 /// Keeps the private cluster running until a signal arrives, and prints its arbiter for other commands.

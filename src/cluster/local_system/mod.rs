@@ -11,6 +11,7 @@
 //! | `options_file` | reads an administrator's TOML |
 //! | `ports` | opens a VM's published ports |
 //! | `shutdown` | whether the host shuts down, and which process then waits for which |
+//! | `runs` | the output and the status of the VMs of `run -d` |
 
 pub mod background_io;
 #[doc(hidden)]
@@ -22,6 +23,8 @@ pub mod ports;
 pub mod process;
 pub mod report;
 pub mod reporter;
+#[doc(hidden)]
+pub mod runs;
 #[doc(hidden)]
 pub mod shutdown;
 pub(crate) mod supervisor;

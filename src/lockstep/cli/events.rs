@@ -6,13 +6,15 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
 use lockstep_arbiter::SharedValue;
-use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::health::json;
+use lockstep_cluster::lookup::Access;
 use lockstep_cluster::records::history::{self, KEPT, RecentEvents};
 use lockstep_hypervisor::host::events::{Event, What};
+use lockstep_hypervisor::process::runtime;
 use tokio::sync::{broadcast, oneshot};
 use tokio::time::timeout;
 
+use super::args::hosts::LookupArgs;
 use super::tables::Table;
 
 /// How long it may take to write a host's last events into the VM's history.
@@ -27,9 +29,8 @@ pub struct EventsArgs {
     /// Name of the VM
     #[arg(value_name = "VM")]
     vm: String,
-    /// The VM's arbiter, which keeps its events: DIR, zk://HOST,… or etcd://HOST,…
-    #[arg(long, value_name = "URI", env = "LOCKSTEP_ARBITER", hide_env_values = true)]
-    arbiter: ArbiterUri,
+    #[command(flatten)]
+    lookup: LookupArgs,
     /// Print one JSON object per line, for programs
     #[arg(long)]
     json: bool,
@@ -37,9 +38,10 @@ pub struct EventsArgs {
 
 /// Runs `lockstep events`.
 pub fn run(args: EventsArgs) -> anyhow::Result<ExitCode> {
-    let (arbiter, _) = lockstep_arbiter::open(&args.arbiter)?;
-    let (_, history) = RecentEvents::read(&*arbiter.events(&args.vm)?).with_context(|| args.arbiter.to_string())?;
-    ensure!(!history.events.is_empty(), "there are no events of a VM `{}` in {}", args.vm, args.arbiter);
+    let uri = runtime()?.block_on(args.lookup.scope().arbiter_of(&args.vm, Access::Read))?;
+    let (arbiter, _) = lockstep_arbiter::open(&uri)?;
+    let (_, history) = RecentEvents::read(&*arbiter.events(&args.vm)?).with_context(|| uri.to_string())?;
+    ensure!(!history.events.is_empty(), "there are no events of a VM `{}` in {uri}", args.vm);
     if args.json {
         super::print(&history.events.iter().map(|event| format!("{}\n", json::event_json(event))).collect::<String>())?;
         return Ok(ExitCode::SUCCESS);

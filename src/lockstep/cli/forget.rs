@@ -3,12 +3,13 @@
 use std::process::ExitCode;
 
 use anyhow::ensure;
+use lockstep_cluster::lookup::Access;
 use lockstep_cluster::operations::orders::Managed;
 use lockstep_cluster::operations::volumes::owners;
 use lockstep_cluster::state::Vm;
 use lockstep_hypervisor::process::runtime;
 
-use super::args::cluster::ClusterArgs;
+use super::args::hosts::LookupArgs;
 
 /// Remove a VM from the cluster's records, so that the agents no longer manage it.
 ///
@@ -21,13 +22,13 @@ pub struct ForgetArgs {
     #[arg(value_name = "VM")]
     vm: String,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    lookup: LookupArgs,
 }
 
 /// Runs `lockstep forget`.
 pub fn run(args: ForgetArgs) -> anyhow::Result<ExitCode> {
     runtime()?.block_on(async {
-        let managed = Managed::open(&args.cluster.arbiter).await?;
+        let managed = Managed::open(&args.lookup.scope().arbiter_of(&args.vm, Access::Manage).await?).await?;
         let (mut runs, mut spec) = (false, None);
         let remains = |vm: &Vm| vm.spec.is_some() || vm.sides.is_empty();
         managed

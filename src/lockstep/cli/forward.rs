@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use caps::Capability;
 use lockstep_cluster::agent::ingress;
+use lockstep_cluster::lookup::Access;
 use lockstep_hypervisor::net::user::entry::{self, Entry};
 use lockstep_hypervisor::net::user::publish::{Ports, Scope};
 use lockstep_hypervisor::process::{Signals, raise_descriptor_limit, runtime};
@@ -57,8 +58,9 @@ pub fn run(args: ForwardArgs) -> anyhow::Result<ExitCode> {
         listeners.extend(ports.or_same_numbers().open(Scope::Loopback)?);
     }
     runtime()?.block_on(async {
-        let vm = args.hosts.named()?.map(|(name, _)| name.to_owned());
-        let entry = Entry::start(entry::Hosts::Consoles { addresses: args.hosts.follow().await?, vm })?;
+        let target = args.hosts.find(Access::Control).await?;
+        let vm = target.registered_name().map(String::from);
+        let entry = Entry::start(entry::Hosts::Consoles { addresses: target.follow().await?, vm })?;
         entry.reach(PATIENCE).await.map_err(|reasons| anyhow!("cannot forward: {reasons}"))?;
         let mut signals = Signals::catch()?;
         lockstep_hypervisor::output::messages::write_in_background();

@@ -6,7 +6,7 @@ use clap::Command;
 
 /// The heading of each group, and its commands.
 pub const GROUPS: [(&str, &[&str]); 7] = [
-    ("Commands to run a guest on one host", &["run", "image", "snapshot"]),
+    ("Commands to run a guest on one host", &["run", "image", "pull", "images", "snapshot"]),
     ("Commands to record, replay and debug", &["record", "replay", "debug", "save", "log"]),
     (
         "Commands to protect a VM in a cluster",
@@ -16,8 +16,8 @@ pub const GROUPS: [(&str, &[&str]); 7] = [
     (
         "Commands to operate a VM",
         &[
-            "console", "logs", "exec", "cp", "forward", "status", "events", "switch", "pause", "resume", "reset",
-            "stop", "kill", "register",
+            "console", "logs", "exec", "cp", "forward", "status", "inspect", "stats", "events", "switch", "pause",
+            "resume", "reset", "stop", "kill", "register",
         ],
     ),
     (

@@ -13,6 +13,7 @@ use lockstep_image::container::{self, Config};
 use lockstep_image::reference::Reference;
 use lockstep_image::store::{Pulled, Store};
 use lockstep_image::tree::{Data, Kind, Tree};
+use serde_json::{Value, json};
 
 use super::args::own_cluster::default_arbiter;
 use super::args::pull::{self, Policy};
@@ -31,17 +32,10 @@ enum ImageCommand {
     ///
     /// It uses the logins of `docker login`, and Docker's mirrors, certificates and proxy variables. With
     /// LOCKSTEP_REGISTRY_MIRROR=URL, Docker Hub's images come only from that registry.
-    Pull {
-        /// Its name: [REGISTRY/]REPOSITORY[:TAG][@DIGEST]
-        image: Reference,
-    },
+    Pull(PullArgs),
     /// List the images that were pulled
     #[command(visible_alias = "ls")]
-    List {
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
-    },
+    List(ListArgs),
     /// Remove pulled images, and the layers that no other image has
     ///
     /// Running VMs keep their images. To replay a recording, pull its image again.
@@ -88,16 +82,37 @@ enum ImageCommand {
     },
 }
 
+#[derive(Debug, clap::Args)]
+pub(super) struct PullArgs {
+    /// Its name: `[REGISTRY/]REPOSITORY[:TAG][@DIGEST]`
+    #[arg(value_name = "IMAGE")]
+    name: Reference,
+    /// Print only the name on standard output
+    #[arg(long, short)]
+    quiet: bool,
+    /// As in Docker, but there is only one platform
+    #[arg(long, value_name = "PLATFORM", value_parser = ["linux/amd64"])]
+    platform: Option<String>,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct ListArgs {
+    /// Only the images of this name
+    #[arg(value_name = "REPOSITORY[:TAG]")]
+    name: Option<String>,
+    /// Print only their names
+    #[arg(long, short, conflicts_with = "json")]
+    quiet: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
 /// Runs `lockstep image`.
 pub fn run(args: ImageArgs) -> anyhow::Result<ExitCode> {
     match args.command {
-        ImageCommand::Pull { image } => {
-            let (image, root) = pull::get(&image, Policy::Always)?;
-            // This adds it to the index, in which a backup and a replay look for it.
-            lockstep_machine::machine::root_image::open(&root)?;
-            super::print(&format!("{} {}\n", image.name, image.digest))?;
-        }
-        ImageCommand::List { json } => super::print(&list(json)?)?,
+        ImageCommand::Pull(args) => pull(args)?,
+        ImageCommand::List(args) => list(args)?,
         ImageCommand::Remove { images } => images.iter().try_for_each(remove)?,
         ImageCommand::Prune { arbiter, dry_run } => prune(arbiter, dry_run)?,
         ImageCommand::Make { out, from, rewrite } => {
@@ -109,15 +124,53 @@ pub fn run(args: ImageArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn list(json: bool) -> anyhow::Result<String> {
+/// Runs `lockstep pull`.
+pub(super) fn pull(args: PullArgs) -> anyhow::Result<()> {
+    let (Pulled { name, digest, .. }, root) = pull::get(&args.name, Policy::Always)?;
+    // This adds it to the index, in which a backup and a replay look for it.
+    lockstep_machine::machine::root_image::open(&root)?;
+    Ok(super::print(&if args.quiet { format!("{name}\n") } else { format!("{name} {digest}\n") })?)
+}
+
+/// Runs `lockstep images`.
+pub(super) fn list(args: ListArgs) -> anyhow::Result<()> {
     let store = Store::open()?;
-    let (mut table, mut objects) = (Table::new(["IMAGE", "DIGEST", "SIZE"]), Vec::new());
-    for Pulled { name, digest, root, .. } in store.list()? {
-        let path = store.roots().path(root);
-        objects.push(serde_json::json!({ "name": name, "digest": digest, "bytes": root.bytes, "root": path }));
-        table.row([name, digest.short().into(), indicatif::HumanBytes(root.bytes).to_string()]);
+    let mut images = store.list()?;
+    if let Some(text) = &args.name {
+        let wanted: Reference = text.parse()?;
+        let has_version = text.rsplit('/').next().is_some_and(|last| last.contains(':'));
+        let is_wanted = |name: Reference| {
+            (&name.registry, &name.repository) == (&wanted.registry, &wanted.repository)
+                && (!has_version || name.version == wanted.version)
+        };
+        images.retain(|image| image.name.parse().is_ok_and(is_wanted));
     }
-    Ok(if json { format!("{:#}\n", serde_json::Value::from(objects)) } else { table.to_string() })
+    let text = if args.json {
+        format!("{:#}\n", Value::from_iter(images.iter().map(|image| json_of(&store, image))))
+    } else if args.quiet {
+        images.iter().map(|image| format!("{}\n", image.name)).collect()
+    } else {
+        let mut table = Table::new(["IMAGE", "DIGEST", "SIZE"]);
+        for Pulled { name, digest, root, .. } in images {
+            table.row([name, digest.short().into(), indicatif::HumanBytes(root.bytes).to_string()]);
+        }
+        table.to_string()
+    };
+    Ok(super::print(&text)?)
+}
+
+fn json_of(store: &Store, Pulled { name, digest, root, .. }: &Pulled) -> Value {
+    json!({ "name": name, "digest": digest, "bytes": root.bytes, "root": store.roots().path(*root) })
+}
+
+/// The pulled image with this name, and how its program starts.
+pub(super) fn inspect(name: &str) -> anyhow::Result<Option<Value>> {
+    let (store, Ok(name)) = (Store::open()?, name.parse::<Reference>()) else { return Ok(None) };
+    let Some(image) = store.find(&name)? else { return Ok(None) };
+    let (_, tree) = lockstep_machine::image::open(&store.roots().path(image.root))?;
+    let mut object = json_of(&store, &image);
+    object["config"] = json!(Config::of(&tree)?);
+    Ok(Some(object))
 }
 
 fn remove(name: &Reference) -> anyhow::Result<()> {

@@ -3,14 +3,14 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::lookup::{Access, Target};
 use lockstep_cluster::operations::lifecycle;
 use lockstep_cluster::operations::orders::Managed;
-use lockstep_hypervisor::process::{GRACE, runtime};
+use lockstep_hypervisor::process::GRACE;
 use lockstep_hypervisor::units;
 
-use super::args::cluster::ClusterArgs;
 use super::args::hosts::LookupArgs;
+use super::several::for_each;
 
 /// The VMs of a command.
 #[derive(Clone, Debug, clap::Args)]
@@ -19,7 +19,7 @@ struct Vms {
     #[arg(value_name = "VM", required = true)]
     names: Vec<String>,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    lookup: LookupArgs,
 }
 
 /// Boot VMs again that have ended or were stopped, and wait until they are protected.
@@ -45,7 +45,7 @@ pub struct RestartArgs {
 /// Stop VMs at once, without asking their programs to end.
 #[derive(Clone, Debug, clap::Args)]
 pub struct KillArgs {
-    /// Names of the VMs, or the console ports of their hosts: HOST:PORT[,HOST:PORT]
+    /// Names of the VMs, or the console ports of their hosts
     #[arg(value_name = "VM|ADDR", required = true)]
     machines: Vec<String>,
     /// As in Docker, but only KILL
@@ -72,49 +72,43 @@ fn only_kill(text: &str) -> Result<(), String> {
     }
 }
 
-/// Gives an order for each name. As in Docker, one that fails does not keep the others from being carried out.
-fn for_each(names: &[String], order: impl AsyncFn(&str) -> anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
-    runtime()?.block_on(async {
-        let mut status = ExitCode::SUCCESS;
-        for name in names {
-            match order(name).await {
-                Ok(ExitCode::SUCCESS) => {}
-                Ok(interrupted) => return Ok(interrupted),
-                Err(error) => {
-                    note!("{error:#}");
-                    status = ExitCode::from(super::FAILED);
-                }
-            }
-        }
-        Ok(status)
-    })
-}
-
 impl Vms {
-    fn arbiter(&self) -> &ArbiterUri {
-        &self.cluster.arbiter
+    /// Connects to the agents of a VM.
+    async fn agents_of(&self, name: &str) -> anyhow::Result<Managed> {
+        Managed::open(&self.lookup.scope().arbiter_of(name, Access::Manage).await?).await
     }
 }
 
 /// Runs `lockstep start`.
 pub fn start(StartArgs { vms }: StartArgs) -> anyhow::Result<ExitCode> {
-    for_each(&vms.names, async |name| lifecycle::start(&Managed::open(vms.arbiter()).await?, name).await)
+    for_each(&vms.names, async |name| lifecycle::start(&vms.agents_of(name).await?, name).await)
 }
 
 /// Runs `lockstep restart`.
 pub fn restart(RestartArgs { vms, grace }: RestartArgs) -> anyhow::Result<ExitCode> {
-    for_each(&vms.names, async |name| lifecycle::restart(&mut Managed::open(vms.arbiter()).await?, name, grace).await)
+    for_each(&vms.names, async |name| lifecycle::restart(&mut vms.agents_of(name).await?, name, grace).await)
 }
 
 /// Runs `lockstep kill`.
 pub fn kill(args: KillArgs) -> anyhow::Result<ExitCode> {
-    for_each(&args.machines, async |name| super::stop::stop(&args.arbiter.hosts(name)?, Duration::ZERO).await)
+    for_each(&args.machines, async |name| {
+        let results = args.arbiter.scope().stop(&[name.into()], Duration::ZERO).await;
+        results.into_iter().try_fold(ExitCode::SUCCESS, |_, result| result)
+    })
 }
 
 /// Runs `lockstep rm`.
 pub fn rm(RmArgs { vms, force }: RmArgs) -> anyhow::Result<ExitCode> {
     for_each(&vms.names, async |name| {
-        lifecycle::remove(&mut Managed::open(vms.arbiter()).await?, name, force.then_some(Duration::ZERO)).await?;
+        let grace = force.then_some(Duration::ZERO);
+        match vms.lookup.scope().find(name, Access::Manage).await? {
+            Target::Run(run) => run.remove(force).await?,
+            Target::Registered { arbiter, .. } => {
+                lifecycle::remove(&mut Managed::open(&arbiter).await?, name, grace).await?
+            }
+            // A name may have a colon.
+            Target::Ports(_) => lifecycle::remove(&mut vms.agents_of(name).await?, name, grace).await?,
+        }
         super::print(&format!("{name}: removed\n"))?;
         Ok(ExitCode::SUCCESS)
     })

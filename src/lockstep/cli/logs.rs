@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::ensure;
 use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::lookup::{Access, Target};
 use lockstep_cluster::operations::console_output::ConsoleOutput;
 use lockstep_cluster::operations::logs::show::{Printer, Showing, parse_since, show};
 use lockstep_cluster::operations::orders::Managed;
@@ -14,7 +15,8 @@ use super::args::hosts::Hosts;
 /// Print a VM's output, from all its hosts and boots.
 ///
 /// The program's standard output goes to standard output, and its standard error to standard error. Each agent keeps
-/// the newest 16 MiB of a VM, of at most 64 boots. A VM that was started by hand has its newest 4 MiB while it runs.
+/// the newest 16 MiB of a VM, of at most 64 boots. A VM that was started by hand has its newest 4 MiB while it runs,
+/// and one of `run -d` leaves 16 MiB when it ends.
 #[derive(Clone, Debug, clap::Args)]
 pub struct LogsArgs {
     #[command(flatten)]
@@ -57,17 +59,23 @@ impl From<ShowArgs> for Showing {
 pub fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
     let showing = Showing::from(args.show);
     runtime()?.block_on(async {
-        if let Some((name, arbiter @ ArbiterUri::ZooKeeper(_))) = args.hosts.named()? {
+        let target = args.hosts.find(Access::Read).await?;
+        if let Target::Run(run) = &target
+            && run.needs_files(&showing)
+        {
+            return run.show_output(&showing).await;
+        }
+        if let Target::Registered { name, arbiter: arbiter @ ArbiterUri::ZooKeeper(_) } = &target {
             let managed = Managed::open(arbiter).await?;
             let view = managed.view()?;
             if view.vms.get(name).and_then(|vm| vm.spec.as_ref()).is_some_and(|spec| spec.is.guest.is_some()) {
                 return show(&managed, name, &showing).await;
             }
         }
-        let hosts = args.hosts.follow().await?;
+        let hosts = target.follow().await?;
         ensure!(
             !showing.needs_times(),
-            "--timestamps and --since are for a VM that agents boot: only they store times"
+            "--timestamps and --since are for a VM that agents boot, or of `run -d`: only they store times"
         );
         let (mut console, pieces) = ConsoleOutput::attach(hosts, showing.tail.unwrap_or(usize::MAX)).await?;
         let mut printer = Printer::new(&showing);

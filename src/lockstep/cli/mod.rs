@@ -27,6 +27,7 @@ pub mod help;
 pub mod history;
 pub mod hosts;
 pub mod image;
+mod inspect;
 #[cfg(feature = "tls")]
 pub mod keys;
 mod launch;
@@ -50,9 +51,11 @@ pub mod restore;
 pub mod resume;
 pub mod run;
 pub mod save;
+mod several;
 pub mod snapshot;
 #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
 mod snapshots;
+mod stats;
 pub mod status;
 pub mod stop;
 #[cfg(feature = "store")]
@@ -163,6 +166,8 @@ enum Command {
     Forward(forward::ForwardArgs),
     Logs(logs::LogsArgs),
     Status(status::StatusArgs),
+    Inspect(inspect::InspectArgs),
+    Stats(stats::StatsArgs),
     Events(events::EventsArgs),
     Hosts(hosts::HostsArgs),
     #[command(visible_alias = "ps")]
@@ -180,6 +185,10 @@ enum Command {
     Snapshot(snapshot::SnapshotArgs),
     Save(save::SaveArgs),
     Image(image::ImageArgs),
+    /// The same as `image pull`
+    Pull(image::PullArgs),
+    /// The same as `image list`
+    Images(image::ListArgs),
     #[cfg(feature = "tls")]
     Keys(keys::KeysArgs),
     #[cfg(not(demo))]
@@ -305,6 +314,8 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Cp(args) => cp::run(args),
         Command::Forward(args) => forward::run(args),
         Command::Status(args) => status::run(args),
+        Command::Inspect(args) => inspect::run(args),
+        Command::Stats(args) => stats::run(args),
         Command::Events(args) => events::run(args),
         Command::Hosts(args) => hosts::run(args),
         Command::Vms(args) => vms::run(args),
@@ -323,6 +334,8 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Snapshot(args) => snapshot::run(args),
         Command::Save(args) => save::run(args),
         Command::Image(args) => image::run(args),
+        Command::Pull(args) => image::pull(args).map(|()| ExitCode::SUCCESS),
+        Command::Images(args) => image::list(args).map(|()| ExitCode::SUCCESS),
         #[cfg(feature = "tls")]
         Command::Keys(args) => keys::run(args),
         #[cfg(not(demo))]

@@ -8,6 +8,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
 use clap::builder::Resettable;
+use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::launch_settings::{Amendment, Card, Guest, Network, Root, Unset};
 use lockstep_cluster::operations::orders::{Until, order};
 use lockstep_cluster::operations::protect::{Change, Mode, Request};
@@ -21,7 +22,6 @@ use lockstep_machine::machine::cpu::Cpu;
 use lockstep_replication::Method;
 
 use super::agent::label;
-use super::args::cluster::ClusterArgs;
 use super::args::keep::KeepLimitArgs;
 use super::args::networks::NetworkChoiceArgs;
 use super::args::program::ProgramArgs;
@@ -59,8 +59,9 @@ pub struct ProtectArgs {
     /// Name of the VM
     #[arg(value_name = "VM")]
     pub(super) vm: String,
-    #[command(flatten)]
-    pub(super) cluster: ClusterArgs,
+    /// The ensemble that is the arbiter of the cluster's VMs: `zk://[USER:PASSWORD@]HOST[:2181],HOST,HOST[/PATH]`
+    #[arg(long, value_name = "URI", env = "LOCKSTEP_ARBITER", hide_env_values = true, required = true)]
+    pub(super) arbiter: Option<ArbiterUri>,
     /// The guest: the name of an application in the built-in image (`lockstep run --guest list`), or the path of an ELF
     /// image that each host has
     #[arg(long, value_name = "NAME|FILE")]
@@ -202,14 +203,19 @@ pub fn run(args: ProtectArgs) -> anyhow::Result<ExitCode> {
     let until = (!args.no_wait).then_some(Until::AsSpecified);
     let amending = args.amending()?;
     let request = amending.request(if args.boot_anew { Mode::BootAnew } else { Mode::Change })?;
-    args.with_schedule(|| order(&args.cluster.arbiter, &args.vm, until, async |managed| request.write(managed).await))
+    args.with_schedule(|| order(args.arbiter()?, &args.vm, until, async |managed| request.write(managed).await))
 }
 
 impl ProtectArgs {
+    /// Only `update` can do without the option: it finds the VM's arbiter.
+    pub(super) fn arbiter(&self) -> anyhow::Result<&ArbiterUri> {
+        self.arbiter.as_ref().ok_or_else(|| anyhow::anyhow!("no arbiter given"))
+    }
+
     /// Runs the `rest` of the command, and changes the VM's schedule of snapshots.
     pub(super) fn with_schedule(&self, rest: impl FnOnce() -> anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
         #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
-        let rest = || self.schedule.around(&self.cluster.arbiter, &self.vm, &self.unset, rest);
+        let rest = || self.schedule.around(self.arbiter()?, &self.vm, &self.unset, rest);
         rest()
     }
 

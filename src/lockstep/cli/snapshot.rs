@@ -6,8 +6,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
+use lockstep_cluster::lookup::Access;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::files::replace;
 use lockstep_hypervisor::migration::chunk::{ChunkError, Part, Unpacker};
@@ -15,7 +16,7 @@ use lockstep_hypervisor::process::{self, runtime};
 use lockstep_machine::log::boot::decode_boot;
 use lockstep_machine::log::frame::{Frame, FrameKind};
 
-use super::args::hosts::address;
+use super::args::hosts::{LookupArgs, machine};
 use super::args::overwrite::Overwrite;
 
 /// Take a snapshot of a running guest, for `lockstep run --from` and `lockstep record --from`.
@@ -24,14 +25,16 @@ use super::args::overwrite::Overwrite;
 /// disk.
 #[derive(Clone, Debug, clap::Args)]
 pub struct SnapshotArgs {
-    /// Console port of the host that runs the guest: HOST:PORT
-    #[arg(value_name = "ADDR", value_parser = address)]
+    /// Name of the VM, or the console port of the host that runs it
+    #[arg(value_name = "VM|ADDR", value_parser = machine)]
     pub address: String,
     /// The file to write
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
     #[command(flatten)]
     overwrite: Overwrite,
+    #[command(flatten)]
+    lookup: LookupArgs,
 }
 
 /// How long the host may send nothing.
@@ -40,7 +43,10 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// Runs `lockstep snapshot`.
 pub fn run(args: SnapshotArgs) -> anyhow::Result<ExitCode> {
     args.overwrite.check(&args.file)?;
-    let Taken { bytes, entries, disk } = replace(&args.file, |out| take(&args.address, out))?;
+    ensure!(!args.address.contains(','), "name only the host that runs the guest");
+    let find = async { args.lookup.scope().find(&args.address, Access::Read).await?.addresses().await };
+    let hosts = runtime()?.block_on(find)?;
+    let Taken { bytes, entries, disk } = replace(&args.file, |out| take(&hosts[0], out))?;
     if disk {
         note!(
             "the guest has a disk, whose contents are not in the snapshot: copy the image now, and use the copy with \

@@ -4,6 +4,7 @@ use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use lockstep_cluster::lookup::Access;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::status::address::AddressFault;
@@ -74,9 +75,10 @@ pub fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
         let mut ticks = interval(Duration::from_millis(args.every));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut drawn_lines = 0;
+        let target = args.hosts.find(Access::Read).await?;
         // If the VM is given by its name, the list may contain a host that was lost a moment ago.
-        let named = args.hosts.named()?.is_some();
-        let consoles = args.hosts.follow().await?;
+        let named = target.registered_name().is_some();
+        let consoles = target.follow().await?;
         loop {
             ticks.tick().await;
             let mut text = String::new();

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::builder::Resettable;
+use lockstep_cluster::lookup::{Access, Scope};
 use lockstep_cluster::operations::orders::Managed;
 use lockstep_cluster::operations::protect::Mode;
 use lockstep_cluster::operations::rollback::{Rollback, mention_data};
@@ -30,6 +31,7 @@ use super::protect::ProtectArgs;
 /// Before a new image boots, the VM's volumes get a snapshot, for --with-data.
 #[derive(Clone, Debug, clap::Args)]
 #[command(mut_arg("boot_anew", |option| option.hide(true).help(Resettable::Reset)))]
+#[command(mut_arg("arbiter", |option| option.required(false)))]
 pub struct UpdateArgs {
     #[command(flatten)]
     change: ProtectArgs,
@@ -53,6 +55,9 @@ pub struct UpdateArgs {
     /// Take no snapshot before a new image boots. LOCKSTEP_NO_SNAPSHOT=1 does the same
     #[arg(long, conflicts_with_all = ["rollback", "with_data", "snapshot", "skip_volume"])]
     no_snapshot: bool,
+    /// The VMs of `run` and Compose on this machine, even if it is in a cluster
+    #[arg(long)]
+    local: bool,
 }
 
 /// The options that change a setting. A snapshot has all of those.
@@ -67,12 +72,14 @@ fn settings() -> Vec<clap::Id> {
 
 /// Runs `lockstep update`.
 pub fn run(args: UpdateArgs) -> anyhow::Result<ExitCode> {
-    let UpdateArgs { change, grace, rollback, with_data, snapshot, skip_volume, no_snapshot } = args;
+    let UpdateArgs { mut change, grace, rollback, with_data, snapshot, skip_volume, no_snapshot, local } = args;
     ensure!(!change.boot_anew, "--boot-anew is an option of `lockstep protect`");
+    let scope = Scope { cluster: change.arbiter.take().filter(|_| !local) };
+    change.arbiter = Some(runtime()?.block_on(scope.arbiter_of(&change.vm, Access::Manage))?);
     let amending = change.amending()?;
     let request = amending.request(if rollback { Mode::Rollback } else { Mode::Update })?;
     let updated = async {
-        let (managed, vm) = (Managed::open(&change.cluster.arbiter).await?, &change.vm);
+        let (managed, vm) = (Managed::open(change.arbiter()?).await?, &change.vm);
         if with_data {
             let mut rollback = Rollback::of_vm(managed, vm, snapshot.as_deref()).await?;
             skip_volume.iter().try_for_each(|volume| rollback.skip(volume))?;

@@ -8,11 +8,12 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use lockstep_arbiter::catalogue;
 use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::lookup::{Scope, VolumeHome};
 use lockstep_cluster::operations::volumes::{
-    CHAIN_PATIENCE, COPIES, POLL_PAUSE, health_of, least_used, unreachable, wait_for_chain,
+    CHAIN_PATIENCE, COPIES, Local, POLL_PAUSE, health_of, least_used, unreachable, wait_for_chain,
 };
 use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::units;
@@ -53,30 +54,64 @@ impl CatalogueArgs {
     }
 }
 
-/// Where the volumes are.
+/// The storage nodes of a cluster, or else that of Compose on this machine.
 #[derive(Clone, Debug, clap::Args)]
-struct Place {
+struct Storage {
     /// The arbiter, which has the list of storage nodes and volumes: DIR, zk://HOST,… or etcd://HOST,…
     #[arg(long, value_name = "URI", env = "LOCKSTEP_ARBITER", hide_env_values = true)]
     arbiter: Option<ArbiterUri>,
-    /// The volumes of `run -v` and `record -v` on this host, instead of those of storage nodes
+}
+
+impl Storage {
+    fn scope(&self) -> Scope {
+        Scope { cluster: self.arbiter.clone() }
+    }
+
+    /// The nodes for a new volume.
+    async fn any(&self) -> anyhow::Result<CatalogueArgs> {
+        let missing = "this needs storage nodes: name their arbiter (--arbiter URI or LOCKSTEP_ARBITER)";
+        Ok(CatalogueArgs { arbiter: self.scope().storage().await?.context(missing)? })
+    }
+
+    /// The nodes that have this volume.
+    async fn of(&self, name: &str) -> anyhow::Result<CatalogueArgs> {
+        match self.scope().find_volume(name).await? {
+            VolumeHome::Nodes(arbiter) => Ok(CatalogueArgs { arbiter }),
+            VolumeHome::File(path) => {
+                bail!("this needs storage nodes, and `{name}` is a volume of `run`: the raw image {}", path.display())
+            }
+        }
+    }
+}
+
+/// Where the volumes are.
+#[derive(Clone, Debug, clap::Args)]
+struct Place {
+    #[command(flatten)]
+    storage: Storage,
+    /// Only the volumes of `run -v` and `record -v` on this host
     #[arg(long)]
     local: bool,
 }
 
 impl Place {
-    /// `None`: on this host.
-    fn catalogue(self) -> anyhow::Result<Option<CatalogueArgs>> {
+    fn has_files(&self) -> bool {
+        self.local || self.storage.arbiter.is_none()
+    }
+
+    /// The nodes that have this volume. `None`: it is a file.
+    async fn of(&self, name: &str) -> anyhow::Result<Option<CatalogueArgs>> {
         if self.local {
             return Ok(None);
         }
-        let missing =
-            "name the arbiter (--arbiter URI or LOCKSTEP_ARBITER), or use --local for the volumes of `run -v`";
-        Ok(Some(CatalogueArgs { arbiter: self.arbiter.context(missing)? }))
+        Ok(match self.storage.scope().find_volume(name).await? {
+            VolumeHome::Nodes(arbiter) => Some(CatalogueArgs { arbiter }),
+            VolumeHome::File(_) => None,
+        })
     }
 }
 
-/// Manage volumes: disks that several storage nodes keep, or with --local, files on this host.
+/// Manage volumes: those of a cluster's storage nodes, or else of this machine.
 #[derive(Clone, Debug, clap::Args)]
 pub struct VolumeArgs {
     #[command(subcommand)]
@@ -115,7 +150,7 @@ enum VolumeCommand {
         #[arg(value_name = "NAME")]
         name: String,
         #[command(flatten)]
-        catalogue: CatalogueArgs,
+        place: Place,
         /// Print one JSON object, for programs
         #[arg(long)]
         json: bool,
@@ -147,7 +182,7 @@ enum VolumeCommand {
         #[arg(value_name = "SNAPSHOT")]
         snapshot: String,
         #[command(flatten)]
-        catalogue: CatalogueArgs,
+        storage: Storage,
     },
     #[command(flatten)]
     Transfer(transfer::TransferCommand),
@@ -160,7 +195,7 @@ enum VolumeCommand {
         #[arg(value_name = "NAME")]
         name: String,
         #[command(flatten)]
-        catalogue: CatalogueArgs,
+        storage: Storage,
     },
     /// Delete a volume with all its data and snapshots, or one of its snapshots: NAME@SNAPSHOT
     #[command(visible_alias = "rm")]
@@ -189,26 +224,26 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
     let ended = runtime.block_on(async {
         let done = match args.command {
             VolumeCommand::Transfer(command) => return transfer::run(&command).await,
-            VolumeCommand::Create { name, size, chain, place } => match place.catalogue()? {
-                Some(catalogue) => create(&catalogue, name, size, chain).await,
-                None => local::create(&name, size),
+            VolumeCommand::Create { name, size, chain, place } => match place.has_files() && chain.is_empty() {
+                true => local::create(&name, size),
+                false => create(&place.storage.any().await?, name, size, chain).await,
             },
-            VolumeCommand::List { place, json } => match place.catalogue()? {
-                Some(catalogue) => list(&catalogue, json).await,
-                None => local::list(json),
+            VolumeCommand::List { place, json } => list_all(&place, json).await,
+            VolumeCommand::Status { name, place, json } => match place.of(&name).await? {
+                Some(catalogue) => status(&catalogue, &name, json).await,
+                None => local::status(&name, json),
             },
-            VolumeCommand::Status { name, catalogue, json } => status(&catalogue, &name, json).await,
-            VolumeCommand::Resize { name, size, place } => match place.catalogue()? {
+            VolumeCommand::Resize { name, size, place } => match place.of(&name).await? {
                 Some(catalogue) => {
                     Ok(catalogue.read().await?.change(move |new| new.catalogue.resize(&name, size)).await?)
                 }
                 None => local::resize(&name, size),
             },
-            VolumeCommand::Release { name, catalogue } => release(&catalogue, name).await,
-            VolumeCommand::Snapshot { name, snapshot, catalogue } => {
-                change_snapshots(&catalogue, &name, &snapshot, true).await
+            VolumeCommand::Release { name, storage } => release(&storage.of(&name).await?, name).await,
+            VolumeCommand::Snapshot { name, snapshot, storage } => {
+                change_snapshots(&storage.of(&name).await?, &name, &snapshot, true).await
             }
-            VolumeCommand::Delete { name, place, force } => match (place.catalogue()?, name.split_once('@')) {
+            VolumeCommand::Delete { name, place, force } => match (place.of(&name).await?, name.split_once('@')) {
                 (None, _) => local::delete(&name),
                 (Some(catalogue), Some((name, snapshot))) => change_snapshots(&catalogue, name, snapshot, false).await,
                 (Some(catalogue), None) => delete::run(&catalogue, name, force).await,
@@ -295,7 +330,27 @@ fn numbers(nodes: impl IntoIterator<Item = NodeId>) -> String {
     if nodes.is_empty() { "-".into() } else { nodes.join(",") }
 }
 
-async fn list(args: &CatalogueArgs, json: bool) -> anyhow::Result<()> {
+async fn list_all(place: &Place, json: bool) -> anyhow::Result<()> {
+    let mut parts = Vec::new();
+    if !place.local
+        && let Some(arbiter) = place.storage.scope().storage().await?
+    {
+        parts.push(list(&CatalogueArgs { arbiter }, json).await?);
+    }
+    if place.has_files() {
+        parts.push(local::list(None, json)?);
+    }
+    parts.retain(|part| !part.is_empty());
+    match place.storage.arbiter.as_ref().filter(|_| !place.local) {
+        _ if json || !parts.is_empty() => super::print(&parts.join(if json { "" } else { "\n" }))?,
+        Some(arbiter) => note!("no volumes are known to {arbiter}"),
+        None => note!("there are no volumes in {}", Local::open()?.directory().display()),
+    }
+    Ok(())
+}
+
+/// The volumes of storage nodes. Empty if there are none.
+async fn list(args: &CatalogueArgs, json: bool) -> anyhow::Result<String> {
     let newest = args.read().await?.newest();
     let mut table = Table::new(["VOLUME", "SIZE", "NODES", "COMPLETE"]);
     let mut lines = String::new();
@@ -309,14 +364,7 @@ async fn list(args: &CatalogueArgs, json: bool) -> anyhow::Result<()> {
             table.row([format!("{name}@{snapshot}"), size, nodes.clone(), complete.clone()]);
         }
     }
-    if json {
-        super::print(&lines)?;
-    } else if table.is_empty() {
-        note!("no volumes are known to {}", args.arbiter);
-    } else {
-        super::print(&table.to_string())?;
-    }
-    Ok(())
+    Ok(if json || table.is_empty() { lines } else { table.to_string() })
 }
 
 /// What a node does for a volume, for people.

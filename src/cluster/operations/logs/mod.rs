@@ -3,6 +3,7 @@
 
 mod archived;
 mod container;
+pub(crate) mod local;
 pub mod show;
 mod unstored;
 

@@ -17,7 +17,7 @@ use crate::operations::orders::Managed;
 use crate::state::{View, Vm};
 
 /// The time between two questions to the agents.
-const PAUSE: Duration = Duration::from_millis(250);
+pub(super) const PAUSE: Duration = Duration::from_millis(250);
 /// How long after the end of a guest `lockstep update` may take to let the next one boot.
 const UPDATE_PATIENCE: Duration = Duration::from_secs(10);
 /// A longer line with a prefix is printed in parts, in bytes.
@@ -183,7 +183,7 @@ impl<'a> Printer<'a> {
         self.flush()
     }
 
-    fn end_lines(&mut self) -> anyhow::Result<()> {
+    pub(super) fn end_lines(&mut self) -> anyhow::Result<()> {
         self.filter.iter_mut().for_each(Filter::interrupt);
         self.streams.iter_mut().for_each(|lines| lines.end(self.showing));
         self.flush()

@@ -7,13 +7,9 @@ use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_cluster::ClusterError;
 
 /// The cluster to use.
-#[allow(
-    rustdoc::broken_intra_doc_links,
-    reason = "it is the text of `--help`, where brackets mean what may be left out"
-)]
 #[derive(Clone, Debug, clap::Args)]
 pub struct ClusterArgs {
-    /// The ensemble that is the arbiter of the cluster's VMs: zk://[USER:PASSWORD@]HOST[:2181],HOST,HOST[/PATH]
+    /// The ensemble that is the arbiter of the cluster's VMs: `zk://[USER:PASSWORD@]HOST[:2181],HOST,HOST[/PATH]`
     #[arg(long, value_name = "URI", env = "LOCKSTEP_ARBITER", hide_env_values = true)]
     pub arbiter: ArbiterUri,
 }

@@ -26,7 +26,7 @@ const LACKING: [(&str, &str); 16] = [
     ("--add-host --link", "put both VMs into a network (--network), or give the guest -v /PATH:/etc/hosts:ro"),
     ("-P --publish-all --expose", "name each port with -p"),
     ("-l --label --log-driver --log-opt --cidfile -a --attach", "it has nothing like it"),
-    ("--stop-timeout", "use `lockstep stop --grace`"),
+    ("--stop-timeout", "use `lockstep stop -t`"),
     ("--restart", "agents restart the VMs of `lockstep protect --restart`"),
     ("--name", "the VM's name is the first argument"),
     ("-d --detach", "the VM runs on without this command anyway"),
@@ -34,13 +34,11 @@ const LACKING: [(&str, &str); 16] = [
 ];
 
 /// Commands of Docker that have another name here.
-const COMMANDS: [(&str, &str); 7] = [
-    ("ls container port", "`lockstep vms` lists the VMs, and with --json their settings"),
-    ("inspect", "use `lockstep status VM`, or `lockstep vms --json`"),
+const COMMANDS: [(&str, &str); 5] = [
+    ("ls container port", "`lockstep ps` lists the VMs with their ports"),
     ("attach", "use `lockstep console VM`"),
-    ("stats", "use `lockstep top`"),
     ("unpause", "use `lockstep resume VM`"),
-    ("pull images rmi", "use `lockstep image pull`, `list` and `remove`"),
+    ("rmi", "use `lockstep image remove`"),
     ("login", "registries get the logins that Docker has stored; for a cluster, use `lockstep cluster login`"),
 ];
 

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_cluster::state::consoles::{self, Consoles};
+use lockstep_cluster::lookup::{Access, Scope, Target};
+use lockstep_cluster::state::consoles::Consoles;
 use lockstep_hypervisor::console_port::wire::Command;
 use lockstep_hypervisor::control::commands::tell;
 use lockstep_hypervisor::control::local_vms;
 use lockstep_hypervisor::process::runtime;
-use tokio::sync::watch;
 
 use super::own_cluster::HINT;
 
@@ -27,51 +27,67 @@ fn address_or_vm(text: &str) -> Result<String, String> {
     if text.contains(':') { address(text) } else { Ok(text.to_owned()) }
 }
 
+/// Checks that an argument is `HOST:PORT[,HOST:PORT]` or can be the name of a VM.
+pub fn machine(text: &str) -> Result<String, String> {
+    text.split(',').try_for_each(|part| address_or_vm(part).map(drop)).map(|()| text.into())
+}
+
 /// The hosts of a machine.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Hosts {
-    /// Name of the VM (of `run` on this host, or with `--arbiter` or LOCKSTEP_ARBITER); or the console port of its host, or of both hosts:
-    /// HOST:PORT or HOST:PORT,HOST:PORT
+    /// Name of the VM, or the console ports of its hosts
+    ///
+    /// Those are HOST:PORT, or HOST:PORT,HOST:PORT.
     #[arg(value_name = "VM|ADDR", required = true, value_delimiter = ',', value_parser = address_or_vm)]
     machine: Vec<String>,
-    /// The VM's arbiter, which knows where the VM runs: DIR, zk://HOST,… or etcd://HOST,…
-    #[arg(long, value_name = "URI", env = "LOCKSTEP_ARBITER", hide_env_values = true)]
-    arbiter: Option<ArbiterUri>,
+    #[command(flatten)]
+    lookup: LookupArgs,
 }
 
-/// For a command whose machine is a part of another argument.
-#[derive(Clone, Debug, clap::Args)]
+/// Where a command looks for VMs.
+#[derive(Clone, Debug, Default, clap::Args)]
 pub struct LookupArgs {
-    /// The VM's arbiter, which knows where the VM runs: DIR, zk://HOST,… or etcd://HOST,…
+    /// The arbiter that knows the VMs: zk://HOST,…, or for a pair by hand also DIR or etcd://HOST,…
     #[arg(long, value_name = "URI", env = "LOCKSTEP_ARBITER", hide_env_values = true)]
     arbiter: Option<ArbiterUri>,
+    /// The VMs of `run` and Compose on this machine, even if it is in a cluster
+    #[arg(long)]
+    local: bool,
 }
 
 impl LookupArgs {
+    fn cluster(&self) -> Option<&ArbiterUri> {
+        self.arbiter.as_ref().filter(|_| !self.local)
+    }
+
+    pub(in crate::cli) fn scope(&self) -> Scope {
+        Scope { cluster: self.cluster().cloned() }
+    }
+
     /// The hosts of a machine that is named as for [`Hosts`].
     pub fn hosts(&self, machine: &str) -> anyhow::Result<Hosts> {
         let parts =
             machine.split(',').map(|part| address_or_vm(part).map_err(|why| anyhow::anyhow!("`{part}`: {why}")));
-        Ok(Hosts { machine: parts.collect::<anyhow::Result<_>>()?, arbiter: self.arbiter.clone() })
+        Ok(Hosts { machine: parts.collect::<anyhow::Result<_>>()?, lookup: self.clone() })
     }
 }
 
 impl Hosts {
     /// A machine with a single host, which has this console port.
     pub fn at(address: String) -> Self {
-        Hosts { machine: vec![address], arbiter: None }
+        Hosts { machine: vec![address], lookup: LookupArgs::default() }
     }
 
     /// The VM with this name.
     pub fn of(vm: &str, arbiter: &ArbiterUri) -> Self {
-        Hosts { machine: vec![vm.into()], arbiter: Some(arbiter.clone()) }
+        Hosts { machine: vec![vm.into()], lookup: LookupArgs { arbiter: Some(arbiter.clone()), local: false } }
     }
 
     /// The VM's name and its arbiter, if the user has given a name that is not that of a VM of `run`.
     pub fn named(&self) -> anyhow::Result<Option<(&str, &ArbiterUri)>> {
         let Some(name) = self.machine.iter().find(|part| !part.contains(':')) else { return Ok(None) };
         ensure!(self.machine.len() == 1, "one VM's name, or the addresses of its hosts");
-        match &self.arbiter {
+        match self.lookup.cluster() {
             Some(arbiter) => Ok(Some((name, arbiter))),
             None if local_vms::find(name)?.is_some() => Ok(None),
             None => bail!(
@@ -83,7 +99,8 @@ impl Hosts {
 
     /// The VM's arbiter.
     pub fn arbiter(&self) -> anyhow::Result<&ArbiterUri> {
-        self.arbiter.as_ref().context("no arbiter given: use --arbiter URI or LOCKSTEP_ARBITER")
+        ensure!(!self.lookup.local, "--local: this needs an arbiter");
+        self.lookup.cluster().context("no arbiter given: use --arbiter URI or LOCKSTEP_ARBITER")
     }
 
     /// Console ports of the machine's hosts. The host that runs it comes first.
@@ -93,11 +110,14 @@ impl Hosts {
 
     /// The same, updated when the machine moves.
     pub async fn follow(&self) -> anyhow::Result<Consoles> {
-        let Some((name, uri)) = self.named()? else {
-            let address = |part: &String| Ok(local_vms::find(part)?.unwrap_or_else(|| part.clone()));
-            return Ok(watch::channel(self.machine.iter().map(address).collect::<anyhow::Result<_>>()?).1);
-        };
-        consoles::follow(name, uri).await
+        self.find(Access::Control).await?.follow().await
+    }
+
+    /// What the user has named.
+    pub(in crate::cli) async fn find(&self, access: Access) -> anyhow::Result<Target> {
+        let is_one = self.machine.len() == 1 || self.machine.iter().all(|part| part.contains(':'));
+        ensure!(is_one, "one VM's name, or the addresses of its hosts");
+        self.lookup.scope().find(&self.machine.join(","), access).await
     }
 }
 

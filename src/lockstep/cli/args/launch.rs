@@ -164,6 +164,13 @@ impl LaunchArgs {
         self.launch_of(Guest::Booted { root }, options)
     }
 
+    /// What boots, as the user has named it.
+    pub fn image_name(&self) -> Option<String> {
+        let root = self.program.root.as_ref().map(|root| root.display().to_string());
+        let program = self.arguments.first().filter(|word| !word.contains('='));
+        self.image.image.clone().or(root).or(self.guest.clone()).or(program.cloned())
+    }
+
     fn options_and_root(&self) -> anyhow::Result<(Options, Option<PathBuf>)> {
         let options = self.program.options()?;
         Ok((options, self.image.get()?.map(|(_, root)| root).or(self.program.root.clone())))

@@ -35,7 +35,8 @@ pub struct SoloArgs {
 /// The options of `docker run` that concern the command itself.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct DockerArgs {
-    /// Run in the background, and print the address for `lockstep console` and `lockstep stop`
+    /// Run in the background, and print the console port. After its end, `lockstep ps -a` has its exit status and
+    /// `lockstep logs` its output
     #[arg(short, long)]
     pub detach: bool,
     /// As in Docker; the program always gets standard input
@@ -44,7 +45,7 @@ pub struct DockerArgs {
     /// Give a Linux program a terminal as its output, even if lockstep's own is none
     #[arg(short, long)]
     pub tty: bool,
-    /// Do not warn that a VOLUME of the IMAGE without -v is lost at the end. Nothing else of a VM remains anyway
+    /// Keep neither output nor status after the end of -d. Do not warn that a VOLUME without -v is lost then
     #[arg(long)]
     pub rm: bool,
     /// The VM's place in the networks of this host, until its card takes it.

@@ -13,6 +13,7 @@ use lockstep_cluster::spec::boot::Unkept;
 use lockstep_hypervisor::console::buffer::ConsoleBuffer;
 use lockstep_hypervisor::console::client::Client;
 use lockstep_hypervisor::console::server;
+use lockstep_hypervisor::console::stored::Storing;
 use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::disk::port::DiskPort;
 use lockstep_hypervisor::execution::recorder::{Log, NoLog};
@@ -48,6 +49,8 @@ pub(in crate::cli) struct Vm {
     pub launch: Launch,
     /// The file for its card's packets.
     pub pcap: Option<PathBuf>,
+    /// What boots, for lists.
+    image: Option<String>,
     /// Whether `--network` names networks. A card of `--net` that claims to be a member joins none.
     joins_networks: bool,
 }
@@ -55,13 +58,14 @@ pub(in crate::cli) struct Vm {
 impl Vm {
     /// One that is in no network between VMs.
     pub fn new(name: &str, launch: Launch) -> Self {
-        Vm { name: name.into(), launch, pcap: None, joins_networks: false }
+        Vm { name: name.into(), launch, pcap: None, image: None, joins_networks: false }
     }
 
     /// The VM that these options ask for. `from`: the snapshot from which it goes on.
     pub fn of(args: &LaunchArgs, from: &Option<PathBuf>) -> anyhow::Result<Self> {
         let launch = if from.is_some() { args.launch_of_snapshot() } else { args.launch() }?;
-        Ok(Vm { pcap: args.pcap.clone(), joins_networks: args.networks.is_member(), ..Vm::new(&args.name, launch) })
+        let (pcap, image) = (args.pcap.clone(), args.image_name());
+        Ok(Vm { pcap, image, joins_networks: args.networks.is_member(), ..Vm::new(&args.name, launch) })
     }
 
     pub fn open_disk(&self) -> anyhow::Result<Option<Arc<DiskPort>>> {
@@ -92,12 +96,14 @@ impl SoloArgs {
         }
         if self.docker.detach {
             self.detached = true;
-            background::enter()?;
+            background::enter(!self.docker.rm, self.limits.user_id())?;
         }
         self.docker.joined = Arc::new(Mutex::new(vm.join_networks()?));
         self.keeping = self.keep.prepare(&vm.name, &self.limits)?;
         let recordings = self.keeping.as_ref().map(Keeping::directory);
-        self.limits.begin(Writes { disk: disk_of(&vm.launch), recordings, ..Writes::default() })
+        let any_segment = background::output_directory().map(|directory| directory.join("segment"));
+        let files = Vec::from_iter(any_segment.as_deref());
+        self.limits.begin(Writes { disk: disk_of(&vm.launch), recordings, files, ..Writes::default() })
     }
 }
 
@@ -219,10 +225,12 @@ pub(in crate::cli) fn with_console<L: Log + Send + 'static>(
         choice.limits.confine(network.as_ref().is_some_and(|port| port.has_tap()))?;
         if choice.detached {
             note!("`{name}` runs detached; console {address}");
-            background::started(&address);
+            background::started(name, &address, vm.image.clone());
         }
         let console = Arc::new(ConsoleBuffer::new(name, "this host", HISTORY_BYTES));
         let control = HostControl::new(console.clone(), name, "this host");
+        control.set_image(vm.image.clone());
+        let storing = background::output_directory().map(|to| Storing::start(console.clone(), to)).transpose()?;
         choice.keeping.iter().for_each(|keeping| keeping.start(&control));
         let (over, stop) = tokio::sync::oneshot::channel::<()>();
         let serve = task::spawn(server::serve(listener, console.clone(), control.clone(), async {
@@ -243,6 +251,7 @@ pub(in crate::cli) fn with_console<L: Log + Send + 'static>(
         if end.is_err() {
             console.not_live(Role::Retired);
         }
+        storing.into_iter().for_each(|storing| storing.finish(true));
         interrupts.abort();
         drop(over);
         let _ = serve.await;

@@ -1,6 +1,7 @@
 //! Tables for terminals. Each column is as wide as its widest cell.
 
 pub mod cluster;
+pub mod summary;
 pub mod usage;
 
 use std::fmt::Write as _;
@@ -19,6 +20,16 @@ impl<const N: usize> Table<N> {
     /// Adds a row.
     pub fn row(&mut self, cells: [String; N]) {
         self.rows.push(cells.map(|cell| lockstep_hypervisor::output::visible(&cell)));
+    }
+
+    /// Adds the columns of a table with the same rows.
+    pub(in crate::cli) fn beside<const M: usize, const SUM: usize>(self, right: Table<M>) -> Table<SUM> {
+        const { assert!(N + M == SUM) };
+        let rows = self.rows.into_iter().zip(right.rows).map(|(left, right)| {
+            let mut cells = left.into_iter().chain(right);
+            std::array::from_fn(|_| cells.next().unwrap_or_default())
+        });
+        Table { rows: rows.collect() }
     }
 
     /// Whether there are no rows below the heading.

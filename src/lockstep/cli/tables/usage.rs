@@ -1,5 +1,7 @@
 //! Shows what a VM uses, and how its program fares.
 
+use indicatif::DecimalBytes;
+use lockstep_cluster::health::Observation;
 use lockstep_cluster::state::replica_status::{Figures, status_of};
 use lockstep_cluster::state::{View, Vm};
 use lockstep_hypervisor::status::VolumeUsage;
@@ -44,4 +46,21 @@ pub fn table(view: &View, figures: &Figures) -> Table<6> {
         table.row([name.clone(), cpu, memory, restarts, health, volumes]);
     }
     table
+}
+
+/// The empty table of `lockstep stats`.
+pub(in crate::cli) fn stats_table() -> Table<8> {
+    let [cpu, memory, restarts, health, volumes] = HEADINGS;
+    Table::new(["VM", cpu, memory, "NET IN / OUT", "DISK READ / WRITTEN", restarts, health, volumes])
+}
+
+/// A VM's row in it.
+pub(in crate::cli) fn stats_row(seen: &Observation, name: &str) -> [String; 8] {
+    let vm = &seen.view.vms[name];
+    let status = vm.runner().and_then(|replica| status_of(&seen.figures, replica));
+    let both = |first, second| format!("{} / {}", DecimalBytes(first), DecimalBytes(second));
+    let net = status.and_then(|status| status.net.as_ref()).map(|net| both(net.rx_bytes, net.tx_bytes));
+    let disk = status.and_then(|status| status.disk.as_ref()).map(|disk| both(disk.read_bytes, disk.written_bytes));
+    let [cpu, memory, restarts, health, volumes] = cells(vm, &seen.figures);
+    [Some(name.into()), cpu, memory, net, disk, restarts, health, volumes].map(|cell| cell.unwrap_or("-".into()))
 }

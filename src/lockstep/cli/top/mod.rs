@@ -29,17 +29,19 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use self::screen::{Request, Screen};
 use super::args::cluster::ClusterArgs;
+use super::args::hosts::LookupArgs;
+use super::stats::{self, StatsArgs};
 use super::tables::cluster;
 
 /// Watch the hosts and VMs of a cluster, live.
 ///
 /// Keys: up, down, home and end (or k, j, g and G) select; s and S sort by the next or the previous column, and r
 /// reverses the order; tab switches between VMs and hosts; q, Esc or Ctrl-C quits. If standard output is not a
-/// terminal, the tables are printed once.
+/// terminal, the tables are printed once. Without a cluster, it shows what `lockstep stats` does.
 #[derive(Clone, Debug, clap::Args)]
 pub struct TopArgs {
     #[command(flatten)]
-    cluster: ClusterArgs,
+    lookup: LookupArgs,
     /// Time between two updates of the figures, in milliseconds (changes of roles are shown at once)
     #[arg(long, value_name = "MS", default_value_t = 1000, value_parser = units::within(units::milliseconds, 100.., "ms"))]
     every: u64,
@@ -53,10 +55,15 @@ const FRAME: Duration = Duration::from_millis(30);
 
 /// Runs `lockstep top`.
 pub fn run(args: TopArgs) -> anyhow::Result<ExitCode> {
-    if args.once || !std::io::stdout().is_terminal() {
-        return cluster::print_once(&args.cluster);
+    let once = args.once || !std::io::stdout().is_terminal();
+    let Some(arbiter) = args.lookup.scope().cluster else {
+        let interval = Duration::from_millis(args.every);
+        return stats::run(StatsArgs { names: Vec::new(), all: false, no_stream: once, interval, lookup: args.lookup });
+    };
+    if once {
+        return cluster::print_once(&ClusterArgs { arbiter });
     }
-    let sessions = args.cluster.open()?;
+    let sessions = reader::open(&arbiter)?;
     runtime()?.block_on(async {
         // If the cluster cannot be read at all, this is an error, not an empty screen.
         reader::read_any(&sessions).await?;

@@ -1,4 +1,4 @@
-//! `lockstep volume … --local`: the volumes that `run -v` and `record -v` keep on this host.
+//! `lockstep volume` for the volumes that `run -v` and `record -v` keep on this host.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -50,10 +50,17 @@ pub fn delete(name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub fn list(json: bool) -> anyhow::Result<()> {
+pub fn status(name: &str, json: bool) -> anyhow::Result<()> {
+    Local::open()?.file(name)?;
+    Ok(crate::cli::print(&list(Some(name), json)?)?)
+}
+
+/// All volumes, or `only` one. Empty if there are none.
+pub fn list(only: Option<&str>, json: bool) -> anyhow::Result<String> {
     let local = Local::open()?;
     let (mut table, mut lines) = (Table::new(["VOLUME", "SIZE", "ON DISK", "FILE"]), String::new());
-    for name in file_names(&local)?.iter().filter_map(|file| file.strip_suffix(".img")) {
+    let files = only.map_or_else(|| file_names(&local), |name| Ok(vec![format!("{name}.img")]))?;
+    for name in files.iter().filter_map(|file| file.strip_suffix(".img")) {
         // It may be another file, or have just been deleted.
         let Some((path, Ok(found))) = local.path(name).ok().map(|path| (path.clone(), path.metadata())) else {
             continue;
@@ -62,9 +69,5 @@ pub fn list(json: bool) -> anyhow::Result<()> {
         lines += &format!("{}\n", json!({ "name": name, "size": size, "stored": stored, "file": file }));
         table.row([name.into(), shown(size), format!("{}M", stored.div_ceil(1 << 20)), file]);
     }
-    if table.is_empty() && !json {
-        note!("there are no volumes in {}", local.directory().display());
-        return Ok(());
-    }
-    Ok(crate::cli::print(&if json { lines } else { table.to_string() })?)
+    Ok(if json || table.is_empty() { lines } else { table.to_string() })
 }

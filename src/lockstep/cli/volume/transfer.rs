@@ -13,10 +13,10 @@ use lockstep_store::chain::config::NodeId;
 use lockstep_store::transfer::{Check, Image, Output, Transfer, TransferError};
 use tokio::task::spawn_blocking;
 
-use super::CatalogueArgs;
+use super::Storage;
 
 #[derive(Clone, Debug, clap::Subcommand)]
-pub enum TransferCommand {
+pub(super) enum TransferCommand {
     /// Copy a volume or a snapshot to a raw image, also while a VM uses it
     ///
     /// The image is the volume of one moment: a file system in it is as after a power failure. The file is sparse, and
@@ -29,7 +29,7 @@ pub enum TransferCommand {
         #[arg(value_name = "FILE")]
         file: PathBuf,
         #[command(flatten)]
-        catalogue: CatalogueArgs,
+        storage: Storage,
     },
     /// Create a volume from a raw image
     ///
@@ -64,12 +64,12 @@ pub enum TransferCommand {
 
 /// Where a new volume goes.
 #[derive(Clone, Debug, clap::Args)]
-pub struct NodesArgs {
+pub(super) struct NodesArgs {
     /// Numbers of the storage nodes that shall keep it: N,N,…; by default up to three with the fewest volumes
     #[arg(long, value_name = "NODES", value_delimiter = ',')]
     chain: Vec<NodeId>,
     #[command(flatten)]
-    catalogue: CatalogueArgs,
+    storage: Storage,
 }
 
 impl NodesArgs {
@@ -85,10 +85,12 @@ impl NodesArgs {
 }
 
 /// Runs one of these commands.
-pub async fn run(command: &TransferCommand) -> anyhow::Result<ExitCode> {
-    let (TransferCommand::Export { catalogue, .. }
-    | TransferCommand::Import { nodes: NodesArgs { catalogue, .. }, .. }
-    | TransferCommand::Clone { nodes: NodesArgs { catalogue, .. }, .. }) = command;
+pub(super) async fn run(command: &TransferCommand) -> anyhow::Result<ExitCode> {
+    let catalogue = match command {
+        TransferCommand::Export { name, storage, .. } => storage.of(name).await?,
+        TransferCommand::Import { nodes, .. } => nodes.storage.any().await?,
+        TransferCommand::Clone { source, nodes, .. } => nodes.storage.of(source).await?,
+    };
     let known = catalogue.read().await?;
     let mut transfer = Transfer::begin(known.clone()).await;
     let copied = tokio::select! {
