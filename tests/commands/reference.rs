@@ -11,45 +11,67 @@ const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/commands
 const BEGIN: &str = "<!-- Generated: LOCKSTEP_UPDATE=1 cargo test --test commands reference:: -->\n";
 const END: &str = "<!-- End of the generated part -->\n";
 
+/// All names of an option, the short ones first.
+fn spellings(argument: &Arg) -> Vec<String> {
+    let shorts = argument.get_short().into_iter().chain(argument.get_all_short_aliases().unwrap_or_default());
+    let longs = argument.get_long().into_iter().chain(argument.get_all_aliases().unwrap_or_default());
+    shorts.map(|short| format!("-{short}")).chain(longs.map(|long| format!("--{long}"))).collect()
+}
+
 /// A row of a table: the argument, the first sentence of its help, and its default.
 fn row(argument: &Arg) -> String {
     let value = argument.get_value_names().map_or(argument.get_id().as_str().to_uppercase(), |names| names.join(" "));
-    let usage = match argument.get_long() {
-        Some(long) if argument.get_action().takes_values() => format!("--{long} {value}"),
-        Some(long) => format!("--{long}"),
-        None if argument.is_last_set() => format!("-- {value}"),
-        None => value,
+    let mut usage = match spellings(argument).join(", ") {
+        _ if argument.is_last_set() => format!("-- {value}"),
+        _ if argument.is_positional() => value,
+        names if argument.get_action().takes_values() => format!("{names} {value}"),
+        names => names,
     };
     let help = argument.get_help().map(ToString::to_string).unwrap_or_default();
     let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
     let mut help = help.split(". ").next().unwrap_or_default().to_owned();
+    if let Some(rest) = help.strip_suffix("; may be given several times") {
+        (help, usage) = (rest.into(), usage + "…");
+    }
     if let ([default], true) = (argument.get_default_values(), argument.get_action().takes_values()) {
         let _ = write!(help, " (default `{}`)", default.display());
     }
     format!("| `{}` | {} |\n", usage.replace('|', "\\|"), help.replace('|', "\\|"))
 }
 
-/// Adds a command and its subcommands. An option that an earlier command has in the same form is only named.
+/// Adds a command and its subcommands. An argument that an earlier command has in the same form is only named.
 fn describe(page: &mut String, parent: &str, command: &Command, known: &mut Vec<(String, String)>) {
     let name = format!("{parent} {}", command.get_name()).trim().to_owned();
-    let _ = write!(page, "\n### {name}\n\n{}.\n", summary(command));
+    let _ = write!(page, "\n### {name}\n\n{}.", summary(command));
+    for alias in command.get_all_aliases() {
+        let _ = write!(page, " Alias: `{}`.", format!("{parent} {alias}").trim());
+    }
     let (mut rows, mut shared) = (String::new(), Vec::<(String, Vec<String>)>::new());
     for argument in command.get_arguments().filter(|argument| !argument.is_hide_set()) {
         let row = row(argument);
-        match (known.iter().find(|(known, _)| *known == row), argument.get_long()) {
-            (Some((_, first)), Some(long)) => match shared.iter_mut().find(|(other, _)| other == first) {
-                Some((_, options)) => options.push(format!("`--{long}`")),
-                None => shared.push((first.clone(), vec![format!("`--{long}`")])),
+        let usage = || row.split('`').nth(1).unwrap_or_default().replace("\\|", "|");
+        let shown = format!("`{}`", argument.get_long().map_or_else(usage, |long| format!("--{long}")));
+        // Beside other positional arguments, one needs its row to show their order.
+        let may_share = !argument.is_positional() || command.get_positionals().count() == 1;
+        match known.iter().find(|(known, _)| may_share && *known == row) {
+            Some((_, first)) => match shared.iter_mut().find(|(other, _)| other == first) {
+                Some((_, options)) => options.push(shown),
+                None => shared.push((first.clone(), vec![shown])),
             },
-            _ => {
+            None => {
                 rows += &row;
                 known.push((row, name.clone()));
             }
         }
     }
-    for (first, options) in shared {
-        let _ = writeln!(rows, "| {} | as for [`{first}`](#{}) |", options.join(", "), first.replace(' ', "-"));
+    let shared =
+        Vec::from_iter(shared.iter().map(|(first, options)| {
+            format!("{} as for [`{first}`](#{})", options.join(", "), first.replace(' ', "-"))
+        }));
+    if !shared.is_empty() {
+        let _ = write!(page, " It takes {}.", shared.join("; "));
     }
+    page.push('\n');
     if !rows.is_empty() {
         let _ = write!(page, "\n| argument | meaning |\n| --- | --- |\n{rows}");
     }
@@ -81,4 +103,12 @@ fn the_reference_has_the_commands_of_the_program() {
         fs::write(PAGE, &wanted).unwrap();
     }
     assert!(fs::read_to_string(PAGE).unwrap() == wanted, "the page is out of date. {BEGIN}");
+}
+
+#[test]
+fn the_reference_has_aliases_and_short_options() {
+    let page = generated();
+    for spelling in ["Alias: `ps`", "Alias: `volume inspect`", "`-d, --detach`", "`-t, --grace, --time, --timeout "] {
+        assert!(page.contains(spelling), "{spelling}");
+    }
 }
