@@ -5,13 +5,13 @@
 #include <string.h>
 #include <sys/mman.h>
 
-// Executes a `ret` at this address, in a page that counts as new.
+// Executes a `ret` at this address, in a page that counts as new. A stub may continue in the next one.
 static void enter(char *ret) {
     char *page = (char *)((long)ret & -4096), kept = *ret;
     *ret = 0xc3;
-    mprotect(page, 4096, PROT_READ | PROT_EXEC);
+    mprotect(page, 8192, PROT_READ | PROT_EXEC);
     ((void (*)(void))ret)();
-    mprotect(page, 4096, PROT_READ | PROT_WRITE | PROT_EXEC);
+    mprotect(page, 8192, PROT_READ | PROT_WRITE | PROT_EXEC);
     *ret = kept;
 }
 
