@@ -61,12 +61,28 @@ static double through_generated_stub(double value) {
     return value;
 }
 
+static char *boundary, stored_early;
+static void on_fault(int signal) {
+    stored_early = boundary[-1];
+    call(SYS_mprotect, (long)boundary, 4096, 3, 0);
+}
+
+// What a vector store has written into its first page when the second one faults: nothing.
+static char split_store(void) {
+    long action[] = {(long)on_fault, 0x84000000, (long)sigreturn, 0};
+    call(SYS_rt_sigaction, 11, (long)action, 0, 8);
+    boundary = (char *)call(SYS_mmap, 0, 8192, 3, 0x22) + 4096;
+    call(SYS_mprotect, (long)boundary, 4096, 0, 0);
+    __asm__ volatile("pcmpeqb %%xmm0, %%xmm0; movups %%xmm0, -8(%0)" :: "r"(boundary) : "xmm0", "memory");
+    return stored_early;
+}
+
 int main(void) {
     static char pages[40][4096];
     long action[] = {(long)on_alarm, 0x14000000, (long)sigreturn, 0}, timer[] = {0, 20000, 0, 20000};
     call(SYS_rt_sigaction, 14, (long)action, 0, 8);
     call(SYS_setitimer, 0, (long)timer, 0, 0);
-    unsigned long value = through_generated_stub(7);
+    unsigned long value = through_generated_stub(7 + split_store());
     for (int i = 0; i < 40; i++) {
         functions((i - 20) * 0.7L, i * i * 0.31L + 0.01L);
         value = stir(value, pages[i]);
