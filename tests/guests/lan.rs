@@ -337,7 +337,7 @@ fn host_mode_opens_all_ports_of_one_service() {
 #[test]
 fn a_program_waits_for_a_late_lease_and_a_conflict_is_named() {
     let lan = Lan::new();
-    let words = "run --detached --address dhcp --all-ports -- busybox sh -c".split(' ');
+    let words = "run --detached --address dhcp --all-ports --hostname hub -- busybox sh -c".split(' ');
     let guest = Process::lockstep("guest", None, words.chain(["nc -ll -p 7 -e echo $(hostname -i)"])).unwrap();
     let control = guest.control().unwrap();
     let fault = || {

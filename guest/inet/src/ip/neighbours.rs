@@ -189,8 +189,8 @@ impl Ip {
             operation,
             source_hardware_addr,
             source_protocol_addr,
+            target_hardware_addr,
             target_protocol_addr,
-            ..
         }) = ArpPacket::new_checked(bytes).and_then(|packet| ArpRepr::parse(&packet))
         else {
             return;
@@ -198,7 +198,10 @@ impl Ip {
         if !source_hardware_addr.is_unicast() || source_hardware_addr.0 == self.hardware() {
             return;
         }
-        let is_answer = operation == ArpOperation::Reply && target_protocol_addr != source_protocol_addr;
+        // A repeater may return our probe under its own name, and then our reply to that.
+        let is_answer = operation == ArpOperation::Reply
+            && target_protocol_addr != source_protocol_addr
+            && target_hardware_addr != source_hardware_addr;
         self.detect_conflict(source_protocol_addr, source_hardware_addr.0, is_answer);
         let for_us = !target_protocol_addr.is_loopback() && self.is_own(target_protocol_addr.into());
         let asks_us = for_us && operation == ArpOperation::Request;

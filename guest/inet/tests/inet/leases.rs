@@ -92,7 +92,7 @@ fn echoes_probes_and_proxies_are_no_conflicts() {
     let answers: [fn(&[u8]) -> Vec<u8>; 5] = [
         <[u8]>::to_vec,
         |frame| arp(2, OWN, &frame[38..42], &frame[28..32]),
-        |frame| arp(frame[21], STRANGER, &frame[28..32], &frame[38..42]),
+        |frame| [&[0xff; 6][..], &STRANGER, &frame[12..22], &STRANGER, &frame[28..]].concat(),
         |frame| arp(1, STRANGER, &[0; 4], &frame[38..42]),
         |frame| arp(2, STRANGER, &frame[38..42], &frame[28..32]),
     ];
