@@ -81,7 +81,7 @@ impl Lan {
             format!("-n {switch} link set host up master guests"),
             format!("-n {device} address flush dev guests scope link"),
             format!("-n {device} address add fe80::1/64 dev guests nodad"),
-            "address add 10.9.0.11/24 dev eth0".into(),
+            "address add 10.9.0.11/24 broadcast + dev eth0".into(),
             "route add default via 10.9.0.1".into(),
         ] {
             process::run(&format!("ip {words}")).unwrap();

@@ -60,10 +60,13 @@ impl Home {
 
     /// Starts these services. As after a power failure, the routers come later. Returns what `up` has printed.
     fn up(&self, services: &str) -> String {
-        let up = self.0.start("you", &format!("lockstep compose up -d {services}"));
-        let waits =
-            "until lockstep logs home-assistant 2>&1 | grep 'no lease from a DHCP server yet'; do sleep 1; done";
-        self.0.run("you", waits);
+        let printed = self.0.run("you", &format!("lockstep compose up -d {services}"));
+        let host = eventually("its host", || self.vm("assistant")["runs_on"].as_str().map(String::from));
+        self.0.prints(
+            &host,
+            "cat /var/lib/lockstep/cluster/agent/home-assistant.log",
+            "no lease from a DHCP server yet",
+        );
         self.0.prints("you", "! lockstep cluster status --check", "DHCP");
         let options = "--no-daemon --conf-file=/dev/null --port=0 --leasefile-ro --no-ping";
         self.start("dhcp", &format!("dnsmasq {options} --dhcp-range={LEASE},{LEASE},2m"));
@@ -71,7 +74,6 @@ impl Home {
         self.0.on_router(&format!("sh /mnt/ipv6-router lan 2001:db8:1 {internet} ''"));
         let border = "AdvDefaultLifetime 0; route fd00:2::/64 {};";
         self.0.run("you", &format!("sh /mnt/ipv6-router eth0 fd00:1 {thread} '{border}'"));
-        let printed = up.ends().unwrap();
         eventually("the lease", || (self.vm("assistant")["address"] == LEASE).then_some(()));
         printed
     }
@@ -83,7 +85,7 @@ impl Home {
 
     fn check_that_networkd_has_only_the_cards(&self) {
         for host in HOSTS {
-            self.0.prints(host, "cat /run/systemd/netif/links/*", "10-lan.network");
+            self.0.prints(host, "cat /run/systemd/netif/links/*", "ADMIN_STATE=configured");
             let devices = self.0.run(host, "ip -brief address show to 10.0.0.0/24");
             assert!(devices.starts_with("eth0") && devices.lines().count() == 1, "{devices}");
         }
