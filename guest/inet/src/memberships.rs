@@ -22,13 +22,14 @@ pub enum FilterMode {
 struct Membership {
     group: IpAddr,
     device: Device,
-    mode: FilterMode,
+    /// As on Linux, the first source sets it for good.
+    mode: Option<FilterMode>,
     sources: Vec<IpAddr>,
 }
 
 impl Membership {
     fn has_channels(&self) -> bool {
-        self.mode == FilterMode::Include && self.device == Device::Card
+        self.mode == Some(FilterMode::Include) && self.device == Device::Card
     }
 
     fn end(self, ip: &mut Ip) {
@@ -50,17 +51,17 @@ impl Memberships {
     /// Whether the socket wants a group's packets from this source. `None`: it is no member.
     pub fn admit(&self, group: IpAddr, device: Device, source: IpAddr) -> Option<bool> {
         let membership = &self.0[self.position(group, device)?];
-        Some(membership.sources.contains(&source) == (membership.mode == FilterMode::Include))
+        Some(membership.sources.contains(&source) == (membership.mode == Some(FilterMode::Include)))
     }
 
     pub fn leave_all(&mut self, ip: &mut Ip) {
         self.0.drain(..).for_each(|membership| membership.end(ip));
     }
 
-    /// A membership whose filter has this mode, or is empty.
+    /// A membership whose filter has this mode, or none yet.
     fn filter(&mut self, group: IpAddr, device: Device, mode: FilterMode) -> Result<&mut Membership> {
         let found = self.position(group, device).map(|index| &mut self.0[index]);
-        found.filter(|it| it.mode == mode || it.sources.is_empty()).ok_or(Error::Invalid)
+        found.filter(|it| it.mode.is_none_or(|own| own == mode)).ok_or(Error::Invalid)
     }
 
     pub fn join(&mut self, ip: &mut Ip, group: IpAddr, device: Device) -> Result {
@@ -69,7 +70,7 @@ impl Memberships {
             () if device == Device::Card && ip.interface.is_none() => return Err(Error::NoDevice),
             () if self.position(group, device).is_some() => return Err(Error::AddressInUse),
             () if self.0.len() == MAX_GROUPS => return Err(Error::NoMemory),
-            () => self.0.push(Membership { group, device, mode: FilterMode::Exclude, sources: Vec::new() }),
+            () => self.0.push(Membership { group, device, mode: None, sources: Vec::new() }),
         }
         ip.join(group, device);
         Ok(())
@@ -101,7 +102,7 @@ impl Memberships {
         } else if membership.sources.contains(&source) {
             return Err(Error::AddressNotAvailable);
         }
-        membership.mode = mode;
+        membership.mode = Some(mode);
         membership.sources.push(source);
         if membership.has_channels() {
             ip.subscribe(group, source);

@@ -165,6 +165,8 @@ static void datagrams(void) {
     CASE(sendto(server, "blocked", 7, 0, (void *)&address, sizeof address));
     CASE(setsockopt(server, IPPROTO_IP, IP_UNBLOCK_SOURCE, &own, sizeof own));
     CASE(setsockopt(server, IPPROTO_IP, IP_ADD_SOURCE_MEMBERSHIP, &other, sizeof other));
+    CASE(setsockopt(server, IPPROTO_IP, IP_DROP_MEMBERSHIP, &group, sizeof group));
+    CASE(setsockopt(server, IPPROTO_IP, IP_ADD_SOURCE_MEMBERSHIP, &other, sizeof other));
     CASE(setsockopt(server, IPPROTO_IP, IP_ADD_SOURCE_MEMBERSHIP, &other, sizeof other));
     CASE(setsockopt(server, IPPROTO_IP, IP_DROP_SOURCE_MEMBERSHIP, &own, sizeof own));
     CASE(sendto(server, "other", 5, 0, (void *)&address, sizeof address));
