@@ -184,7 +184,10 @@ fn start(settings: Settings, arguments: Vec<Vec<u8>>, mut streams: [Option<Rc<Op
     let (container, thread) = boot(settings)?;
     if net::awaits_lease() {
         operator::serve();
-        net::await_lease();
+        while net::await_lease().is_err() {
+            // There is no handler yet, so the signal has its default action.
+            resume::leave(&mut entry::Registers::start(0, 0));
+        }
     }
     let (root, process, mut environment) = (&container.root, &thread.process, Vec::from_iter(settings.all("env")));
     let console = open_dentry(paths::find(root, b"/dev/console", true)?, O_RDWR)?;

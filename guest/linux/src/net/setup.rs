@@ -173,8 +173,8 @@ pub fn awaits_lease() -> bool {
 }
 
 /// Waits until programs may start, because many look for their address only once. A signal ends the wait.
-pub fn await_lease() {
-    let _ = sched::wait(&[&network::readdressed()], None, || (!awaits_lease()).then_some(()));
+pub fn await_lease() -> Answer<()> {
+    sched::wait(&[&network::readdressed()], None, || (!awaits_lease()).then_some(())).map(drop)
 }
 
 /// Waits for a lease of another address than the adopted one.

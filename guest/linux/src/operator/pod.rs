@@ -16,7 +16,7 @@ use alloc::vec::Vec;
 use core::cell::{Cell, RefCell};
 use core::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
-use linux_raw_sys::general::SIGKILL;
+use linux_raw_sys::general::{SIGKILL, SIGTERM};
 use lockstep_abi::exec::pod::{self, Phase, Status};
 use lockstep_abi::streams::Health;
 use lockstep_runtime::single::Single;
@@ -327,7 +327,7 @@ impl Member {
         container.namespace.memory_limit_mib.set(self.settings.number("memory"));
         let (own, check) = (container.clone(), Check::of(&container));
         let first = launch::spawn_first(&container, move |set_up| {
-            net::await_lease();
+            net::await_lease().map_err(|_| 128 + SIGTERM as u8)?;
             let command = Command { arguments: self.settings.all("arg").collect(), ..Command::default() };
             let registers = set_up.and_then(|()| command.load(&own, streams)).map_err(fail)?;
             self.change(|status| status.phase = Phase::Running);
