@@ -48,6 +48,8 @@ fn a_run_in_the_background_leaves_its_output_and_its_status() {
     assert_eq!(user.gets("logs -f db"), ("one\ntwo\n".into(), "no password\n".into()));
     assert!(user.gets(&format!("logs -t -n 2 {db}")).0.ends_with("Z two\n"));
     user.is_refused("status db", "has exited with status 3");
+    let waited = user.run(&format!("console --wait 1 {db}"), &[]);
+    assert!(!waited.status.success() && !String::from_utf8_lossy(&waited.stderr).contains("has exited"), "{waited:?}");
     user.is_refused("start db", "is a VM of `lockstep run`");
     assert_eq!([user.gets("ps -q").0, user.gets("ps -aq").0], ["web\n", "db\nweb\n"]);
     let listed = user.gets("ps -a").0;

@@ -115,8 +115,12 @@ impl Hosts {
 
     /// What the user has named.
     pub(in crate::cli) async fn find(&self, access: Access) -> anyhow::Result<Target> {
-        let is_one = self.machine.len() == 1 || self.machine.iter().all(|part| part.contains(':'));
-        ensure!(is_one, "one VM's name, or the addresses of its hosts");
+        let are_ports = self.machine.iter().all(|part| part.contains(':'));
+        ensure!(are_ports || self.machine.len() == 1, "one VM's name, or the addresses of its hosts");
+        // The command may wait for a VM that is about to open the port of an ended run.
+        if are_ports && access == Access::Control {
+            return Ok(Target::Ports(self.machine.clone()));
+        }
         self.lookup.scope().find(&self.machine.join(","), access).await
     }
 }
