@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_hypervisor::control::commands::PATIENCE;
 use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::status::Role;
 use lockstep_hypervisor::stop::stop_at;
 
 use super::{Access, Scope, Target};
@@ -48,17 +49,22 @@ impl Scope {
 async fn by_vm(addresses: Vec<String>) -> Vec<Vec<String>> {
     let answers = join_all(addresses.iter().map(|address| request::status(address, PATIENCE))).await;
     let (mut groups, mut silent) = (BTreeMap::<_, Vec<String>>::new(), Vec::new());
-    for (address, answer) in addresses.iter().zip(answers) {
+    let runners =
+        Vec::from_iter(answers.iter().flatten().filter(|it| matches!(it.role, Role::Primary | Role::Unprotected)));
+    for (address, answer) in addresses.iter().zip(&answers) {
         match answer {
             Ok(status) => {
                 let alone_at = status.arbiter.is_none().then_some(address);
-                groups.entry((status.vm, alone_at)).or_default().push(address.clone());
+                // Arbiters tell only namesakes apart, since the hosts of one pair may spell theirs differently.
+                let has_namesake = runners.iter().filter(|it| it.arbiter.is_some() && it.vm == status.vm).count() > 1;
+                let arbiter = status.arbiter.as_ref().filter(|_| has_namesake).map(|it| it.location.clone());
+                groups.entry((status.vm.clone(), arbiter, alone_at)).or_default().push(address.clone());
             }
             Err(_) => silent.push(address.clone()),
         }
     }
     // A port that does not answer may be a pair's lost host. Otherwise it gets its own error.
-    let pair = groups.iter_mut().find(|((_, alone_at), _)| alone_at.is_none());
+    let pair = groups.iter_mut().find(|((.., alone_at), _)| alone_at.is_none());
     pair.into_iter().for_each(|(_, hosts)| hosts.append(&mut silent));
     groups.into_values().chain([silent]).filter(|group| !group.is_empty()).collect()
 }
