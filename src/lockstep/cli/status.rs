@@ -75,7 +75,10 @@ pub fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
         let mut ticks = interval(Duration::from_millis(args.every));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut drawn_lines = 0;
-        let target = args.hosts.find(Access::Read).await?;
+        let target = match args.hosts.ports().filter(|_| args.watch) {
+            Some(ports) => ports,
+            None => args.hosts.find(Access::Read).await?,
+        };
         // If the VM is given by its name, the list may contain a host that was lost a moment ago.
         let named = target.registered_name().is_some();
         let consoles = target.follow().await?;

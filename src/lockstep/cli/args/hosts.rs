@@ -113,14 +113,17 @@ impl Hosts {
         self.find(Access::Control).await?.follow().await
     }
 
+    /// The console ports as given, for a command that waits there: the next VM may open the port of an ended run.
+    pub(in crate::cli) fn ports(&self) -> Option<Target> {
+        self.machine.iter().all(|part| part.contains(':')).then(|| Target::Ports(self.machine.clone()))
+    }
+
     /// What the user has named.
     pub(in crate::cli) async fn find(&self, access: Access) -> anyhow::Result<Target> {
-        let are_ports = self.machine.iter().all(|part| part.contains(':'));
-        ensure!(are_ports || self.machine.len() == 1, "one VM's name, or the addresses of its hosts");
-        // The command may wait for a VM that is about to open the port of an ended run.
-        if are_ports && access == Access::Control {
-            return Ok(Target::Ports(self.machine.clone()));
+        if let Some(ports) = self.ports().filter(|_| access == Access::Control) {
+            return Ok(ports);
         }
+        ensure!(self.machine.len() == 1 || self.ports().is_some(), "one VM's name, or the addresses of its hosts");
         self.lookup.scope().find(&self.machine.join(","), access).await
     }
 }
