@@ -14,7 +14,7 @@ struct Runs<'a>(&'a User, Vec<String>);
 impl Runs<'_> {
     /// Returns its console port.
     fn start(&mut self, options: &str, script: &str) -> String {
-        let console = self.0.gets(&format!("run -d -m 128 {options} busybox:1 sh -c | {script}")).0.trim().to_owned();
+        let console = self.0.gets(&format!("run -d -m 300 {options} busybox:1 sh -c | {script}")).0.trim().to_owned();
         self.1.push(console.clone());
         console
     }
@@ -55,7 +55,7 @@ fn a_run_in_the_background_leaves_its_output_and_its_status() {
     let listed = user.gets("ps -a").0;
     assert!(["exited (3)", "busybox:1", ",8080-8082:90-92/tcp  up "].iter().all(|it| listed.contains(it)), "{listed}");
     TcpStream::connect(inspect(user, "web")["ports"][0].as_str().unwrap().strip_suffix(":80/tcp").unwrap()).unwrap();
-    assert!(user.gets("stats --no-stream web").0.contains("/128M"));
+    assert!(user.gets("stats --no-stream web").0.contains("/300M"));
 
     // The name is free, and one that is wrong does not spare the others.
     runs.start("--name db --rm", "sleep 999");

@@ -229,6 +229,7 @@ pub(in crate::cli) fn with_console<L: Log + Send + 'static>(
         }
         let console = Arc::new(ConsoleBuffer::new(name, "this host", HISTORY_BYTES));
         let control = HostControl::new(console.clone(), name, "this host");
+        control.update(|status| status.memory_mib = Some(machine.boot().memory_bytes >> 20));
         control.set_image(vm.image.clone());
         let storing = background::output_directory().map(|to| Storing::start(console.clone(), to)).transpose()?;
         choice.keeping.iter().for_each(|keeping| keeping.start(&control));
