@@ -142,8 +142,11 @@ fn every_daemon_tells_how_it_is() {
 
     // The headline names each state, the worst first.
     agents.does("protect alone --memory 64 --backups 0 --guest idle").unwrap();
-    agents.does("protect homeless --memory 64 --no-wait --require rack=none --guest idle").unwrap();
-    eventually("all are listed", || json(&sites[0], "/api/cluster")["vms"].get(2).map(drop));
+    agents.does("protect broken --memory 64 --no-wait --backups 0 --guest probe-crash -- triple").unwrap();
+    eventually("it has crashed", || {
+        let vm = &json(&sites[0], "/api/cluster")["vms"][1];
+        (vm["ended"].is_string() && vm["state"] == "down").then_some(())
+    });
     let page = browse(&format!("{}/#web", sites[0]), "--dump-dom");
     assert!(page.contains("<title>1 of 3 VMs is down, 1 is unprotected<"), "{page}");
     assert!(page.contains(r#"data-is="image">transcript<"#) && page.contains(r#"data-is="uptime">"#), "{page}");
