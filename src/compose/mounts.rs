@@ -51,11 +51,15 @@ pub(crate) fn read<'a>(field: &Field<'a>, service: &mut Service, resources: &mut
             (Kind::Bind, Some(source)) if is_engine_socket(source) => {
                 match service.networks.is_empty() && service.network_of.is_none() {
                     true => item.refuse("the Docker socket shows the services of its networks, but it has none"),
-false if reads_variables(&service.image) => item.warn(
-"this image cannot work: it needs other services' variables, such as `VIRTUAL_HOST`, and the \
-                         Docker socket shows none. Use a proxy that reads labels, such as Traefik or caddy-docker-proxy"),
-false => item.notice("the Docker socket is read-only: it lists services without their variables, and cannot change \
-                         or enter them"),
+                    false if reads_variables(&service.image) => item.warn(
+                        "this image cannot work: it needs other services' variables, such as `VIRTUAL_HOST`, and the \
+                         Docker socket shows none. Use a proxy that reads labels, such as Traefik or \
+                         caddy-docker-proxy",
+                    ),
+                    false => item.notice(
+                        "the Docker socket is read-only: it lists services without their variables, and cannot \
+                         change or enter them",
+                    ),
                 }
                 service.docker_sockets.push(target);
             }
