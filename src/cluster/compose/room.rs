@@ -66,14 +66,21 @@ impl Stack<'_> {
         }
         let scratch = volumes::data_directory("compose")?;
         let here = FileSystem::of(&scratch)?;
+        // The storage node of a lone machine is in that directory, and its agent does not report it.
+        let with_copy = sum.max(2 * largest);
+        if self.lone.is_some() {
+            let place = format!("with a temporary copy, {}", scratch.display());
+            ensure!(with_copy <= here.free, "{}. {REMEDY}", lack(&place, with_copy, here.free));
+            return Ok(Vec::new());
+        }
         let place = format!("the temporary copy in {}", scratch.display());
         ensure!(largest <= here.free, "{}. {REMEDY}", lack(&place, largest, here.free));
 
         let (view, own_name) = (self.managed.view()?, nix::unistd::gethostname()?);
         let (mut lacks, mut avoided) = (Vec::new(), Vec::new());
         for (host, disk) in self.disks(Kind::Volumes).await? {
-            let is_here = (self.lone.is_some() || own_name == host.as_str()) && disk.size_bytes == here.size;
-            let needed = if is_here { sum.max(2 * largest) } else { sum };
+            let is_here = own_name == host.as_str() && disk.size_bytes == here.size;
+            let needed = if is_here { with_copy } else { sum };
             if needed > room(&disk, Kind::Volumes) {
                 let place = if is_here { "with the temporary copy, this computer" } else { host.as_str() };
                 lacks.push(lack(place, needed, room(&disk, Kind::Volumes)));
