@@ -82,6 +82,8 @@ fn a_proxy_reads_the_labels_and_the_health_of_its_neighbours() {
     has_heard("shop-hidden-1");
     user.gets("compose kill hidden");
     has_heard(r#""exitCode":"137""#);
+    user.gets("compose -f blog.yaml kill");
+    eventually("its exit code", || (get("containers/blog-web-1/json")["State"]["ExitCode"] == 137).then_some(()));
 
     let heard: Value = serde_json::from_str(&says(user, "proxy", "grep -m1 unhealthy /events")).unwrap();
     let at = format!("{}.{:09}", heard["time"], heard["timeNano"].as_u64().unwrap() % 1_000_000_000);

@@ -13,13 +13,11 @@ use tokio::time::timeout;
 use super::orders::{Managed, Until};
 use super::protect::{Change, Mode, Request};
 use super::services::{Interrupted, unmark_finished};
+use super::stop::{VERDICT_PATIENCE, lacks_verdict};
 use super::update::stop_quietly;
 use crate::records::table::stop_timeouts;
 use crate::spec::Spec;
 use crate::state::Vm;
-
-/// How long the agents may take to record the end of a guest.
-const VERDICT_PATIENCE: Duration = Duration::from_secs(10);
 
 struct Unchanged;
 
@@ -42,11 +40,7 @@ fn bootable(managed: &Managed, name: &str) -> anyhow::Result<Vm> {
 
 /// Waits until the agents have recorded what has become of a VM whose processes have just gone, as after `stop`.
 pub(crate) async fn await_verdict(managed: &Managed, name: &str) -> anyhow::Result<()> {
-    let is_open = |vm: &Vm| {
-        let Some(placement) = vm.placement.as_ref().map(|placement| &placement.is) else { return false };
-        let is_decided = [placement.boot, placement.restore, placement.lost].contains(&Some(vm.generation()));
-        vm.sides.is_empty() && !vm.has_ended() && !is_decided
-    };
+    let is_open = |vm: &Vm| vm.sides.is_empty() && lacks_verdict(vm);
     let what = format!("the agents to record the end of `{name}`");
     let decided = managed.until(&what, |view| (!view.vms.get(name).is_some_and(is_open)).then_some(()));
     // Without agents, the caller says what it sees.

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use lockstep_hypervisor::status::Role;
 use lockstep_hypervisor::stop::{WritesLost, stop_named};
+use tokio::time::timeout;
 
 use super::orders::{Managed, Until};
 use super::services::unmark_finished;
@@ -12,6 +14,9 @@ use crate::records::placement::Placement;
 use crate::spec::Spec;
 use crate::state::writer::{Placing, Written};
 use crate::state::{Versioned, View, Vm};
+
+/// How long the agents may take to record the end of a guest.
+pub(super) const VERDICT_PATIENCE: Duration = Duration::from_secs(10);
 
 /// Stops a VM that agents may manage. The agents are informed, so that they do not start it again.
 pub async fn stop(name: &str, managed: &Managed, grace: Duration) -> anyhow::Result<ExitCode> {
@@ -23,6 +28,7 @@ pub async fn stop(name: &str, managed: &Managed, grace: Duration) -> anyhow::Res
 pub(super) async fn stop_guest(name: &str, managed: &Managed, grace: Duration) -> anyhow::Result<ExitCode> {
     let mut loss = None;
     loop {
+        await_report(name, managed).await?;
         let before = managed.view()?.vms.get(name).cloned().unwrap_or_default();
         let (Some(spec), Some(placement)) = (&before.spec, &before.placement) else {
             stop_named(Some(name), &managed.consoles(name).await?, grace).await?;
@@ -59,6 +65,24 @@ pub(super) async fn stop_guest(name: &str, managed: &Managed, grace: Duration) -
             return loss.map_or(Ok(status), Err);
         }
     }
+}
+
+/// Whether the agents have not recorded what has become of a VM's newest generation.
+pub(super) fn lacks_verdict(vm: &Vm) -> bool {
+    let Some(placement) = vm.placement.as_ref().map(|placement| &placement.is) else { return false };
+    !vm.has_ended() && ![placement.boot, placement.restore, placement.lost].contains(&Some(vm.generation()))
+}
+
+/// Lets the agents record a guest that has just ended. After [`keep_down`], they would drop its exit status.
+async fn await_report(name: &str, managed: &Managed) -> anyhow::Result<()> {
+    let is_due = |view: &View| {
+        let Some(vm) = view.vms.get(name) else { return false };
+        let host = vm.placement.as_ref().and_then(|placement| view.hosts.get(placement.is.primary.as_ref()?));
+        let may_run = vm.runner().is_some() || vm.sides.iter().any(|replica| replica.role == Role::Waiting);
+        !may_run && lacks_verdict(vm) && host.is_some_and(|host| host.record.is_some())
+    };
+    let what = format!("the agents to record the end of `{name}`");
+    timeout(VERDICT_PATIENCE, managed.until(&what, |view| (!is_due(view)).then_some(()))).await.unwrap_or(Ok(()))
 }
 
 /// Ends the retries of a failed restore, and waits for the one that is under way. If that succeeds, the VM runs on.
