@@ -17,6 +17,8 @@ use crate::state::{Versioned, View, Vm};
 
 /// How long the agents may take to record the end of a guest.
 pub(super) const VERDICT_PATIENCE: Duration = Duration::from_secs(10);
+/// Replicas that outlast their stop by this long are named.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Stops a VM that agents may manage. The agents are informed, so that they do not start it again.
 pub async fn stop(name: &str, managed: &Managed, grace: Duration) -> anyhow::Result<ExitCode> {
@@ -53,7 +55,14 @@ pub(super) async fn stop_guest(name: &str, managed: &Managed, grace: Duration) -
             managed.renewed().await?;
             continue;
         }
-        let status = managed.wait(name, &before, Until::Stopped(runs.unwrap_or(0))).await?;
+        let mut stopped = Box::pin(managed.wait(name, &before, Until::Stopped(runs.unwrap_or(0))));
+        let status = match timeout(EXIT_TIMEOUT, &mut stopped).await {
+            Ok(status) => status?,
+            Err(_) => {
+                warn_of_remaining(name, managed);
+                stopped.await?
+            }
+        };
         // A guest may have booted meanwhile. Or the one that ran has crashed just before it was asked to end, and would
         // be booted again.
         let is_down = managed.view()?.vms.get(name).is_none_or(|vm| {
@@ -64,6 +73,15 @@ pub(super) async fn stop_guest(name: &str, managed: &Managed, grace: Duration) -
         if status != ExitCode::SUCCESS || is_down {
             return loss.map_or(Ok(status), Err);
         }
+    }
+}
+
+/// A replica of release 0.6 cannot end a hung guest, and agents never kill one that may run its VM.
+fn warn_of_remaining(name: &str, managed: &Managed) {
+    let Ok(view) = managed.view() else { return };
+    for replica in view.vms.get(name).into_iter().flat_map(|vm| &vm.sides) {
+        let (pid, host) = (replica.process.pid, &replica.host);
+        note!("`{name}` still has process {pid} on {host}. If its guest hangs, kill that and repeat this command");
     }
 }
 
