@@ -8,6 +8,7 @@ use std::time::SystemTime;
 use serde_json::json;
 use support::registry::Image;
 
+use crate::containers::failed;
 use crate::pods::{define, project, says};
 
 #[test]
@@ -47,6 +48,27 @@ fn a_writable_directory_is_copied_once_and_outlives_the_project() {
     assert_eq!(fs::read_to_string(home.join("back/table")).unwrap(), "seed\none\ntwo\n");
     assert_eq!(fs::read_to_string(home.join("back/other")).unwrap(), "late");
     assert_eq!(fs::metadata(home.join("back/table")).unwrap().uid(), 1000);
+}
+
+#[test]
+fn a_volume_that_does_not_fit_is_refused_and_its_zeros_do_not_count() {
+    let project = project("");
+    let user = &project.0;
+    define(user, &["db: volumes: [./data:/data]"]);
+    user.write("data/table", [vec![1u8; 3 << 20], vec![0; 8 << 20]].concat());
+    let scratch = user.home.path().join(".local/share/lockstep/compose");
+    let shell =
+        |script: &str| assert!(Command::new("sh").args(["-ec", script]).arg(&scratch).status().unwrap().success());
+    // The daemon's own directory stays on the large disk.
+    shell(
+        r#"umask 77; mkdir -p "$0/host"; cd "$0/host"; mount -t tmpfs -o size=4m,mode=700 lockstep-test "$0"
+           mkdir "$0/host"; mount --no-canonicalize --bind . "$0/host""#,
+    );
+    let refused = user.run("compose up -d", &[]);
+    shell(r#"umount --lazy "$0""#);
+    assert!(!String::from_utf8_lossy(&refused.stderr).contains("copying ./data"), "{refused:?}");
+    // The volume, and its temporary copy.
+    failed(refused, "needs at least 6.00 MiB");
 }
 
 #[test]

@@ -123,20 +123,24 @@ impl Stack<'_> {
                 names.push(sized);
             }
         }
-        self.check_room_for_images(sum).await.with_context(|| format!("cannot copy {}", names.join(", ")))
+        // The size of an image is known only when it is made.
+        if let Err(error) = self.check_room_for_images(sum).await {
+            note!("warning: the copy of {} may not fit: {error:#}", names.join(", "));
+        }
+        Ok(())
     }
 
     /// Checks the room for all missing volumes before the first is made. Returns the storage nodes that lack it.
     async fn plan_copies(&self, inventory: &Inventory<'_>, directories: &[Directory<'_>]) -> anyhow::Result<Vec<u64>> {
-        let (mut names, mut sizes) = (Vec::new(), Vec::new());
+        let (mut names, mut copies) = (Vec::new(), Vec::new());
         for directory @ Directory { shown, .. } in
             directories.iter().filter(|it| !it.is_seed && !inventory.has(it.volume))
         {
             let contents = directory.contents().await.with_context(|| format!("cannot copy {shown} into a volume"))?;
             names.push(format!("{shown} ({})", HumanBytes(contents.bytes)));
-            sizes.push(contents.stored_bytes);
+            copies.push(contents);
         }
-        let full = self.check_room_for_volumes(&inventory.catalogue, &sizes).await;
+        let full = self.check_room_for_volumes(&inventory.catalogue, copies).await;
         full.with_context(|| format!("cannot copy {}", names.join(", ")))
     }
 

@@ -23,6 +23,7 @@ pub(crate) const MADE_AT: usize = 1024 + 0x108;
 const BYTES_PER_INODE: u64 = 16 << 10;
 /// Bytes of a file that are copied at a time.
 const CHUNK_BYTES: u64 = 256 << 10;
+const BLOCK_BYTES: usize = 4096;
 
 /// What a directory holds.
 pub(super) struct Contents {
@@ -66,6 +67,24 @@ impl Contents {
         // A read-only mount could not create these mount points.
         left_out.iter().for_each(|path| _ = tree.insert(path, Node::directory()));
         Ok(Contents { tree, fingerprint: hash.digest().to_le_bytes(), bytes, stored_bytes, files })
+    }
+
+    /// Reads the files, and counts their bytes without blocks of zeros, which no volume stores. Stops at `maximum`.
+    pub fn data_bytes(&self, maximum: u64) -> io::Result<u64> {
+        let (mut sum, mut chunk) = (0, Vec::new());
+        for id in BTreeSet::from_iter(self.tree.walk().map(|(_, id)| id)) {
+            let Kind::File(data) = &self.tree.node(id).kind else { continue };
+            let mut reader = data.open()?.1;
+            while reader.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk)? > 0 {
+                let blocks = chunk.chunks(BLOCK_BYTES).filter(|block| block.iter().any(|byte| *byte != 0));
+                sum += blocks.map(|block| block.len() as u64).sum::<u64>();
+                if sum >= maximum {
+                    return Ok(maximum);
+                }
+                chunk.clear();
+            }
+        }
+        Ok(sum)
     }
 
     /// The relative paths of all files.

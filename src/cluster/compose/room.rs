@@ -1,5 +1,5 @@
-//! Refuses a copy of directories that cannot fit, before it fills a disk. The sizes are lower bounds, and a host that
-//! does not answer counts as having room.
+//! Refuses a copy of directories that cannot fit, before it fills a disk. A host that does not answer counts as
+//! having room.
 
 use anyhow::{Context, ensure};
 use indicatif::HumanBytes;
@@ -9,6 +9,8 @@ use lockstep_store::space::usage::{FileSystemUsage, bytes_below};
 use lockstep_store::space::{FileSystem, Kind};
 
 use super::Stack;
+use super::file_system::Contents;
+use super::origin::on_a_thread;
 use crate::files::space;
 use crate::operations::volumes::{self, COPIES};
 
@@ -24,7 +26,7 @@ fn room(disk: &FileSystemUsage, kind: Kind) -> u64 {
 }
 
 fn lack(place: &str, needed: u64, room: u64) -> String {
-    format!("{place} needs {}, and has {}", HumanBytes(needed), HumanBytes(room))
+    format!("{place} needs at least {}, and has {}", HumanBytes(needed), HumanBytes(room))
 }
 
 fn host_of(address: &str) -> Option<&str> {
@@ -54,12 +56,26 @@ impl Stack<'_> {
         Ok(())
     }
 
-    /// For volumes of these sizes, each of which is first made on this computer. Returns the storage nodes to avoid.
+    /// For volumes with these contents. Returns the storage nodes to avoid.
     pub(super) async fn check_room_for_volumes(
         &self,
         catalogue: &Catalogue,
-        sizes: &[u64],
+        copies: Vec<Contents>,
     ) -> anyhow::Result<Vec<u64>> {
+        let sizes = Vec::from_iter(copies.iter().map(|it| it.stored_bytes));
+        if let Ok(avoided) = self.check_sizes(catalogue, &sizes).await {
+            return Ok(avoided);
+        }
+        note!("room is short: reading the files, because their zeros need none");
+        // So much is refused anyway, and the rest of a large library need not be read.
+        let maximum = FileSystem::of(&volumes::data_directory("compose")?)?.free.saturating_mul(2).max(MIN_BYTES);
+        let count = move |it: &Contents| it.data_bytes(it.stored_bytes.min(maximum));
+        let sizes = on_a_thread(move || Ok(copies.iter().map(count).collect::<std::io::Result<Vec<u64>>>()?)).await?;
+        self.check_sizes(catalogue, &sizes).await
+    }
+
+    /// The same for volumes of these sizes, each of which is first made on this computer.
+    async fn check_sizes(&self, catalogue: &Catalogue, sizes: &[u64]) -> anyhow::Result<Vec<u64>> {
         let (sum, largest) = (sizes.iter().sum::<u64>(), sizes.iter().copied().max().unwrap_or(0));
         if sum < MIN_BYTES {
             return Ok(Vec::new());
