@@ -38,6 +38,19 @@ fn exit_status(user: &User, name: &str) -> u64 {
 fn a_run_in_the_background_leaves_its_output_and_its_status() {
     let project = project("services: {}");
     let (user, mut runs) = (&project.0, Runs(&project.0, Vec::new()));
+    // As in release 0.6, where the first ones required an arbiter.
+    for (status, commands) in [
+        (2, "rm x,start x,restart x,events x,forget x,update x"),
+        (
+            2,
+            "volume status x,volume release x,volume snapshot x y,volume export x y,volume import x y,volume clone x y",
+        ),
+        (1, "status x,stop x,kill x,volume delete x"),
+    ] {
+        for words in commands.split(',') {
+            assert_eq!(user.run(words, &[]).status.code(), Some(status), "{words}");
+        }
+    }
     let image = user.gets("pull -q busybox:1").0;
     assert_eq!([user.gets("images -q busybox").0, user.gets("images -q busybox:2").0], [image, String::new()]);
     assert_eq!(inspect(user, "busybox:1")["config"]["Env"][0], "PATH=/bin");

@@ -72,11 +72,21 @@ pub enum Target {
 )]
 pub struct NoSuchVm(String);
 
+/// A failed search without an arbiter, in a command for which that is a usage error.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct NeedsArbiter(anyhow::Error);
+
 async fn has_vm(arbiter: &ArbiterUri, name: &str) -> anyhow::Result<bool> {
     Ok(reader::look(arbiter).await?.vms.contains_key(name))
 }
 
 impl Scope {
+    /// Marks the error of a search as [`NeedsArbiter`], if none is configured.
+    pub fn require<T>(&self, found: anyhow::Result<T>) -> anyhow::Result<T> {
+        found.map_err(|error| if self.cluster.is_some() { error } else { NeedsArbiter(error).into() })
+    }
+
     /// Finds a VM by its name, or by the console ports of its hosts: `HOST:PORT[,HOST:PORT]`.
     pub async fn find(&self, word: &str, access: Access) -> anyhow::Result<Target> {
         if !word.contains(':') {
@@ -127,7 +137,7 @@ impl Scope {
 
     /// The arbiter of a VM, for a command that needs one.
     pub async fn arbiter_of(&self, name: &str, access: Access) -> anyhow::Result<ArbiterUri> {
-        match (self.find_named(name, access).await?, &self.cluster) {
+        match (self.require(self.find_named(name, access).await)?, &self.cluster) {
             (Target::Registered { arbiter, .. }, _) => Ok(arbiter),
             (Target::Run(_) | Target::Ports(_), Some(cluster)) => Ok(cluster.clone()),
             (Target::Run(_) | Target::Ports(_), None) => bail!(

@@ -101,7 +101,8 @@ pub fn kill(args: KillArgs) -> anyhow::Result<ExitCode> {
 pub fn rm(RmArgs { vms, force }: RmArgs) -> anyhow::Result<ExitCode> {
     for_each(&vms.names, async |name| {
         let grace = force.then_some(Duration::ZERO);
-        match vms.lookup.scope().find(name, Access::Manage).await? {
+        let scope = vms.lookup.scope();
+        match scope.require(scope.find(name, Access::Manage).await)? {
             Target::Run(run) => run.remove(force).await?,
             Target::Registered { arbiter, .. } => {
                 lifecycle::remove(&mut Managed::open(&arbiter).await?, name, grace).await?

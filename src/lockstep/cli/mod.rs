@@ -81,6 +81,7 @@ use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches};
+use lockstep_cluster::lookup::NeedsArbiter;
 use lockstep_hypervisor::output::print;
 use lockstep_image::cache;
 use lockstep_image::program::ProgramError;
@@ -266,6 +267,9 @@ fn in_one_line(message: &str) -> String {
 
 /// The exit status for an error. For a program that cannot be started, it is the one that a shell would give.
 pub fn exit_status(error: &anyhow::Error) -> u8 {
+    if error.is::<NeedsArbiter>() {
+        return USAGE;
+    }
     error.downcast_ref::<ProgramError>().map_or(FAILED, ProgramError::status)
 }
 

@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use lockstep_cluster::lookup::NeedsArbiter;
 use lockstep_hypervisor::output;
 use lockstep_hypervisor::process::runtime;
 
@@ -11,7 +12,7 @@ pub(super) fn report(error: anyhow::Error) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     note!("{error:#}");
-    ExitCode::from(super::FAILED)
+    ExitCode::from(if error.is::<NeedsArbiter>() { super::USAGE } else { super::FAILED })
 }
 
 /// The first of two exit statuses that is a failure.

@@ -75,7 +75,8 @@ impl Storage {
 
     /// The nodes that have this volume.
     async fn of(&self, name: &str) -> anyhow::Result<CatalogueArgs> {
-        match self.scope().find_volume(name).await? {
+        let scope = self.scope();
+        match scope.require(scope.find_volume(name).await)? {
             VolumeHome::Nodes(arbiter) => Ok(CatalogueArgs { arbiter }),
             VolumeHome::File(path) => {
                 bail!("this needs storage nodes, and `{name}` is a volume of `run`: the raw image {}", path.display())
@@ -229,10 +230,12 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
                 false => create(&place.storage.any().await?, name, size, chain).await,
             },
             VolumeCommand::List { place, json } => list_all(&place, json).await,
-            VolumeCommand::Status { name, place, json } => match place.of(&name).await? {
-                Some(catalogue) => status(&catalogue, &name, json).await,
-                None => local::status(&name, json),
-            },
+            VolumeCommand::Status { name, place, json } => {
+                match place.storage.scope().require(place.of(&name).await)? {
+                    Some(catalogue) => status(&catalogue, &name, json).await,
+                    None => local::status(&name, json),
+                }
+            }
             VolumeCommand::Resize { name, size, place } => match place.of(&name).await? {
                 Some(catalogue) => {
                     Ok(catalogue.read().await?.change(move |new| new.catalogue.resize(&name, size)).await?)

@@ -88,7 +88,7 @@ impl NodesArgs {
 pub(super) async fn run(command: &TransferCommand) -> anyhow::Result<ExitCode> {
     let catalogue = match command {
         TransferCommand::Export { name, storage, .. } => storage.of(name).await?,
-        TransferCommand::Import { nodes, .. } => nodes.storage.any().await?,
+        TransferCommand::Import { nodes, .. } => nodes.storage.scope().require(nodes.storage.any().await)?,
         TransferCommand::Clone { source, nodes, .. } => nodes.storage.of(source).await?,
     };
     let known = catalogue.read().await?;
