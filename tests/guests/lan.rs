@@ -2,6 +2,7 @@
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::path::Path;
 use std::process::Command;
 
 use lockstep::testbed::process::{self, Process};
@@ -120,6 +121,11 @@ fn shell(script: &str) -> String {
 fn python(options: &str, script: &str) -> Process {
     let words = ["run"].into_iter().chain(options.split(' ')).chain(["--", "/usr/bin/python3", "-c", script]);
     Process::lockstep("guest", None, words).unwrap()
+}
+
+fn replica(role: &str, arbiter: &Path, rest: &str) -> Process {
+    let words = format!("{role} --name vm --host {role} --control 127.0.0.1:0 --arbiter {} {rest}", arbiter.display());
+    Process::lockstep(role, None, words.split(' ')).unwrap()
 }
 
 fn tcp(address: &str) -> Result<String, ErrorKind> {
@@ -266,13 +272,7 @@ fn a_guest_shares_the_card_with_networkd_and_a_macvlan_container() {
 #[test]
 fn settings_of_a_pair_that_have_no_effect_are_named() {
     let (_lan, directory) = (Lan::new(), tempfile::tempdir().unwrap());
-    let start = |role: &str, rest: &str| {
-        let words = format!(
-            "{role} --name vm --host {role} --control 127.0.0.1:0 --arbiter {} {rest}",
-            directory.path().display()
-        );
-        Process::lockstep(role, None, words.split(' ')).unwrap()
-    };
+    let start = |role: &str, rest: &str| replica(role, directory.path(), rest);
     let primary = start("primary", "--memory 272 --release-on quorum --address 10.9.0.50 -- busybox sleep 600");
     let backup = start("backup", "--address 10.9.0.50/24,gw=10.9.0.2,mac=02:00:00:00:00:50");
     for (side, text) in [
@@ -360,11 +360,22 @@ fn a_program_waits_for_a_late_lease_and_a_conflict_is_named() {
 
 #[test]
 fn a_guest_can_be_the_dhcp_server() {
-    let lan = Lan::new();
-    let words = format!("run --address 10.9.0.50 -p 10.9.0.50:67:67/udp -- /usr/sbin/dnsmasq -u root {DHCP_OPTIONS}");
-    let guest = Process::lockstep("guest", None, words.split(' ')).unwrap();
-    guest.hears("its range", |line| line.contains("IP range").then_some(())).unwrap();
-    process::run(&format!("ip netns exec {} busybox udhcpc -i guests -fnq -s /bin/true", lan.0.client())).unwrap();
+    let (lan, directory) = (Lan::new(), tempfile::tempdir().unwrap());
+    let options = "--address 10.9.0.50 -p 10.9.0.50:67:67/udp";
+    let server = format!("{options} -- /usr/sbin/dnsmasq -u root {DHCP_OPTIONS}");
+    let (mut primary, backup) =
+        (replica("primary", directory.path(), &server), replica("backup", directory.path(), options));
+    let client = format!(
+        "ip netns exec {} busybox udhcpc -i guests -fnq -T 1 -t {} -s /bin/true",
+        lan.0.client(),
+        PATIENCE.as_secs()
+    );
+    // The guest boots only once it has a backup.
+    process::run(&client).unwrap();
+    primary.kill();
+    let advice = backup.hears("its takeover", |line| line.contains("To protect it").then(|| line.to_owned())).unwrap();
+    assert!(advice.contains(" --address 10.9.0.50"), "{advice}");
+    process::run(&client).unwrap();
 }
 
 #[test]

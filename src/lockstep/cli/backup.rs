@@ -122,6 +122,7 @@ fn backup(args: BackupArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
         let opened = args.pair.open_arbiter(&args.name)?;
         let (mut config, control, mut listing) =
             args.pair.host_config(&args.name, opened, &cpu, Settings::default(), plugged, ends).await?;
+        listing.has_address(launch.options.vm.address.as_ref());
         listing.has_image(root);
         // A divergence can be examined only with the log that shows it. Without --log, the log is written to a
         // temporary file, which is kept only after a divergence.

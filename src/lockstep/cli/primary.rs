@@ -191,6 +191,7 @@ fn primary(args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
         if let Some(entry) = &mut listing.entry {
             entry.side.memory_mib = Some(boot.memory_bytes >> 20);
         }
+        listing.has_address(launch.options.vm.address.as_ref());
         listing.has_image(boot.root.filter(|_| boots));
         let (channel, console) = (config.listener.local_addr()?, control.local_addr()?);
         if let Some(disk) = config.backends.disk.as_ref().filter(|_| register.is_none() || !args.pair.rejoin) {

@@ -197,6 +197,7 @@ fn restore(args: RestoreArgs, launch: Launch, keeping: Option<Keeping>) -> anyho
         };
         let ends = (args.channel.as_str(), args.peer.clone());
         let (config, control, mut listing) = args.pair.host_config(name, opened, &cpu, settings, plugged, ends).await?;
+        listing.has_address(launch.options.vm.address.as_ref());
         listing.has_image(root);
         note!(
             "restoring `{name}` from its log, as it was on {} (generation {}); logging channel {}, console {}",

@@ -12,6 +12,7 @@ use lockstep_cluster::agent::replica_signals::ManagedReplica;
 use lockstep_cluster::local_system::process::Process;
 use lockstep_cluster::records::Replica;
 use lockstep_cluster::records::replica_entry::{Entry, Listed, reachable};
+use lockstep_cluster::spec::address::Address;
 use lockstep_hypervisor::console::buffer::ConsoleBuffer;
 use lockstep_hypervisor::console::server;
 use lockstep_hypervisor::console::stored::{self, Storing};
@@ -44,6 +45,7 @@ use crate::cli::events;
 
 /// Output that a host keeps for clients that reconnect, in bytes.
 const HISTORY_BYTES: usize = 4 << 20;
+const NET_OPTION: &str = " --net SPEC";
 
 /// What is published about a replica.
 pub(in crate::cli) struct Listing {
@@ -56,6 +58,13 @@ pub(in crate::cli) struct Listing {
 }
 
 impl Listing {
+    /// A backup needs the guest's address on the LAN, which implies its link.
+    pub(in crate::cli) fn has_address(&mut self, address: Option<&Address>) {
+        if let Some(address) = address {
+            self.advice = self.advice.replace(NET_OPTION, &format!(" --address {address}"));
+        }
+    }
+
     /// Tells agents which root image a backup of this replica needs.
     pub(in crate::cli) fn has_image(&mut self, image: Option<RootImageId>) {
         self.entry.iter_mut().for_each(|entry| entry.side.image = image.map(lockstep_cluster::files::images::id_of));
@@ -119,7 +128,7 @@ impl PairArgs {
         let me = me.allowing_other_cpu(self.allow_other_cpu);
         let mut advice = format!("lockstep backup --name {vm} --arbiter {} --primary {}", self.arbiter, addresses[1]);
         // The other host may have other names for them.
-        advice.extend(plugged.0.as_ref().map(|_| " --net SPEC"));
+        advice.extend(plugged.0.as_ref().map(|_| NET_OPTION));
         advice.extend(plugged.1.as_ref().map(|_| " --disk SPEC"));
         if let (Some(port), Some(sessions)) = (&plugged.0, &sessions) {
             port.set_directory(lockstep_cluster::operations::networks::directory(vm, sessions.clone()));
