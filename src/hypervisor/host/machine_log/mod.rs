@@ -9,11 +9,11 @@ pub(super) mod earlier;
 mod error;
 mod growth;
 mod pace;
+mod recent;
 pub mod replayer;
 pub(super) mod snapshots;
 pub mod stream;
 
-use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,9 +82,6 @@ const DURABLE_PATIENCE: Duration = Duration::from_secs(30);
 const END_PATIENCE: Duration = Duration::from_secs(2);
 /// Steps that wait for the driver.
 const STEPS: usize = 16;
-/// The newest entries, which the nodes may lack when this host takes over. A writer stalls its machine before so many
-/// bytes are not durable.
-const RECENT_BYTES: usize = 16 << 20;
 
 /// Entries that nobody waits for are sent to the nodes with the next one that somebody does, or after this time. On
 /// their own they cost each node a flush, also while the guest is idle.
@@ -108,10 +105,8 @@ pub struct HostLog {
     steps: Option<mpsc::Receiver<News>>,
     /// They end with this.
     tasks: JoinSet<()>,
-    /// The newest entries.
-    recent: VecDeque<Batch>,
-    recent_bytes: usize,
-    /// Bytes of them that the nodes were not sent.
+    recent: recent::Recent,
+    /// Bytes of those entries that the nodes were not sent.
     unsent_bytes: usize,
     sent_at: Instant,
     recovery: watch::Sender<Recovery>,
@@ -156,7 +151,6 @@ impl HostLog {
             steps,
             tasks,
             recent,
-            recent_bytes: 0,
             unsent_bytes: 0,
             sent_at: Instant::now(),
             recovery: watch::Sender::default(),
@@ -276,10 +270,9 @@ impl HostLog {
     pub fn send(&mut self) {
         (self.unsent_bytes, self.sent_at) = (0, Instant::now());
         let Some(log) = &mut self.log else { return };
-        let first = self.recent.partition_point(|batch| batch.first < log.next());
-        for Batch { first, count, bytes } in self.recent.range(first..) {
-            if *first == log.next() {
-                log.append(*count, bytes.clone());
+        for Batch { first, count, bytes } in self.recent.starting_at(log.next()) {
+            if first == log.next() {
+                log.append(count, bytes);
             }
         }
     }
@@ -310,18 +303,12 @@ impl HostLog {
     /// The log has these entries now. The host that runs the machine also sends them to the nodes, if something waits
     /// for them, or some time later.
     pub fn append(&mut self, batch: Batch, is_awaited: bool) {
-        self.recent_bytes += batch.bytes.len();
         self.unsent_bytes += batch.bytes.len();
-        self.recent.push_back(batch);
+        self.recent.push(batch);
         if is_awaited {
             self.send();
         } else {
             self.send_if_due();
-        }
-        while self.recent_bytes > RECENT_BYTES
-            && let Some(old) = self.recent.pop_front()
-        {
-            self.recent_bytes -= old.bytes.len();
         }
     }
 
@@ -336,7 +323,7 @@ impl HostLog {
     /// Passes entries on to a node, as this backup's primary has ordered.
     pub(super) fn relay(&mut self, order: &[u8]) {
         if let Some(known) = self.catalogue.known.get() {
-            self.relay.carry_out(order, &self.recent, known);
+            self.relay.carry_out(order, self.recent.newest(), known);
         }
     }
 
