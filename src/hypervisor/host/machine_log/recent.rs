@@ -11,9 +11,11 @@ use lockstep_store::machine_log::Batch;
 /// A writer stalls its machine before so many bytes are not durable.
 const MAX_BYTES: usize = 16 << 20;
 /// Bulk data reaches [`MAX_BYTES`] with fewer batches, and is never copied.
-const MAX_LOOSE_BATCHES: usize = 4096;
+const LOOSE_BATCHES: usize = 4096;
 const BATCHES_PER_PACK: usize = 1024;
-const BYTES_PER_PACK: usize = 64 << 10;
+const BYTES_PER_PACK: usize = 16 << 10;
+/// A backup relays only loose batches, so they include all that the primary may have held back.
+const LOOSE_BYTES: usize = super::SEND_BYTES + 2 * BYTES_PER_PACK;
 
 /// Batches in the order of the log.
 #[derive(Default)]
@@ -21,6 +23,7 @@ pub(super) struct Recent {
     packs: VecDeque<Pack>,
     loose: VecDeque<Batch>,
     bytes: usize,
+    packed_bytes: usize,
 }
 
 /// Consecutive batches in one buffer.
@@ -62,11 +65,14 @@ impl Recent {
     pub fn push(&mut self, batch: Batch) {
         self.bytes += batch.bytes.len();
         self.loose.push_back(batch);
-        if self.loose.len() > MAX_LOOSE_BATCHES {
-            self.packs.push_back(Pack::take(&mut self.loose));
+        if self.loose.len() > LOOSE_BATCHES && self.bytes - self.packed_bytes > LOOSE_BYTES {
+            let pack = Pack::take(&mut self.loose);
+            self.packed_bytes += pack.bytes.len();
+            self.packs.push_back(pack);
         }
         while let Some(old) = self.packs.pop_front_if(|pack| self.bytes - pack.bytes.len() >= MAX_BYTES) {
             self.bytes -= old.bytes.len();
+            self.packed_bytes -= old.bytes.len();
         }
         while self.packs.is_empty()
             && self.bytes > MAX_BYTES
@@ -83,7 +89,7 @@ impl Recent {
         packs.flat_map(Pack::batches).skip_while(move |batch| batch.first < entry).chain(loose.cloned())
     }
 
-    /// The last few thousand batches.
+    /// The batches that are not packed yet.
     pub fn newest(&self) -> &VecDeque<Batch> {
         &self.loose
     }
@@ -103,7 +109,7 @@ mod tests {
         let all = Vec::from_iter(numbers.map(|number| batch(number, 1 + number as usize % 200)));
         let mut recent = Recent::default();
         all.iter().for_each(|batch| recent.push(batch.clone()));
-        assert!(all[..all.len() - MAX_LOOSE_BATCHES].iter().all(|batch| batch.bytes.is_unique()));
+        assert!(all[..all.len() - LOOSE_BATCHES].iter().all(|batch| batch.bytes.is_unique()));
         for entry in (0..31_000).step_by(701) {
             assert!(recent.starting_at(entry).eq(all.iter().filter(|batch| batch.first >= entry).cloned()), "{entry}");
         }
