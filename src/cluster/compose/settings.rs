@@ -270,7 +270,7 @@ fn networks(project: &Project, service: &Service) -> anyhow::Result<Networks> {
 }
 
 /// Names the settings that need several hosts.
-fn warn_of_missing_cluster(Service { name, protection: own, .. }: &Service, notices: &mut Vec<String>) {
+fn warn_of_missing_cluster(Service { name, protection: own, .. }: &Service) {
     for (key, is_set) in [
         ("backups", own.backups.is_some_and(|backups| backups > 0)),
         ("log_quorum", own.log_quorum.as_ref().is_some_and(|quorum| quorum != "none")),
@@ -280,9 +280,7 @@ fn warn_of_missing_cluster(Service { name, protection: own, .. }: &Service, noti
         ("require", !own.require.is_empty()),
     ] {
         if is_set {
-            notices.push(format!(
-                "warning: x-lockstep.{key} of `{name}` is ignored, because this machine is in no cluster"
-            ));
+            note!("warning: x-lockstep.{key} of `{name}` is ignored, because this machine is in no cluster");
         }
     }
 }
@@ -304,7 +302,7 @@ impl<'a> Settings<'a> {
         let (cpu, log, networks) = (cpu(service)?, log(service)?, networks(project, service)?);
         let mut notices = Vec::new();
         if is_alone {
-            warn_of_missing_cluster(service, &mut notices);
+            warn_of_missing_cluster(service);
         }
 
         let pulled = images.get(service)?;
