@@ -89,7 +89,8 @@ fn a_used_address_is_declined_and_never_claimed() {
 
 #[test]
 fn echoes_probes_and_proxies_are_no_conflicts() {
-    let answers: [fn(&[u8]) -> Vec<u8>; 5] = [
+    type Responder = fn(&[u8]) -> Vec<u8>;
+    let answers: [Responder; 5] = [
         <[u8]>::to_vec,
         |frame| arp(2, OWN, &frame[38..42], &frame[28..32]),
         |frame| [&[0xff; 6][..], &STRANGER, &frame[12..22], &STRANGER, &frame[28..]].concat(),
