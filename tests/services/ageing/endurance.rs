@@ -4,6 +4,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use lockstep::testbed::cluster::{Cluster, HOSTS, OPERATOR};
+use lockstep::testbed::process::{Process, program};
 use lockstep::testbed::site::NAMES;
 use support::count_from;
 
@@ -41,6 +42,13 @@ fn sample(cluster: &Cluster) -> Vec<Figure> {
     figures
 }
 
+/// Each replica keeps the newest 16 MiB of its log. This load would take hours to fill them.
+fn fill_recent_log(cluster: &Cluster, name: &str) {
+    let (script, program) = (r#"head -c 20M /dev/urandom | "$0" exec -i "$1" wc -c"#, program().display().to_string());
+    let count = cluster.start_on(OPERATOR, ["sh", "-c", script, &program, name]).and_then(Process::succeeds).unwrap();
+    assert_eq!(count.trim().parse(), Ok(20 << 20));
+}
+
 /// Repeats a service's work until the sender of `stop` is gone.
 fn load(name: &str, mut hosted: Hosted, stop: Receiver<()>) {
     let (mut requests, mut last) = (0, Instant::now());
@@ -75,6 +83,9 @@ fn nothing_grows_in_a_cluster_under_load() {
             let begun = Instant::now();
             if let Some(name) = victims.next() {
                 fail_over(&cluster, name).unwrap();
+            }
+            if round + 2 == SAMPLES / 2 {
+                SERVICES.iter().for_each(|name| fill_recent_log(&cluster, name));
             }
             std::thread::sleep(interval.saturating_sub(begun.elapsed()));
             assert!(clients.iter().all(|(_, client)| !client.is_finished()), "{:?}", ask(&cluster, "vms"));
