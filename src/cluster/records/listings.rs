@@ -34,6 +34,7 @@ pub(crate) struct Listing {
 
 impl Listing {
     /// Whether its socket shows the other service.
+    #[cfg(feature = "arbiter")]
     pub fn sees(&self, other: &Listing) -> bool {
         self.has_socket && (self.socket_shows_all == Some(true) || !self.networks.is_disjoint(&other.networks))
     }
