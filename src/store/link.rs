@@ -1,6 +1,7 @@
 //! A connection to a node that is made again whenever it is lost. What was sent shortly before, or while the node
 //! cannot be reached, is lost with it: the state machines repeat what still matters.
 
+mod progress;
 mod released;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -27,6 +28,7 @@ use crate::wire::{
     Caller, DiskHealth, FORMAT, FrameError, Hello, NodeState, RawExtension, put, read, read_extended,
     read_with_raw_extension,
 };
+pub(crate) use progress::Progress;
 
 /// How long a node may take to accept a connection.
 const CONNECT_TIME: Duration = Duration::from_secs(1);
@@ -48,6 +50,7 @@ pub struct NodeConnection<T> {
     queue: mpsc::UnboundedSender<Outgoing<T>>,
     task: AbortHandle,
     is_local: Arc<AtomicBool>,
+    progress: Progress,
 }
 
 impl<T> Drop for NodeConnection<T> {
@@ -76,14 +79,14 @@ impl<T: Serialize + Send + Sync + 'static> NodeConnection<T> {
         overtake: fn(&mut T) -> bool,
     ) -> Self {
         let (queue, mut waiting) = mpsc::unbounded_channel();
-        let is_local = Arc::new(AtomicBool::new(false));
-        let found_local = is_local.clone();
+        let (is_local, progress) = (Arc::new(AtomicBool::new(false)), Progress::default());
+        let (found_local, own_progress) = (is_local.clone(), progress.clone());
         let keep = async move {
             for attempt in 1.. {
                 let failed = match connect(address()).await {
                     Ok(mut stream) => {
                         found_local.store(stream.is_within_host(), Relaxed);
-                        talk(stream, caller(attempt), &mut waiting, &received, overtake).await
+                        talk(own_progress.watch(stream), caller(attempt), &mut waiting, &received, overtake).await
                     }
                     Err(error) => Err(error.into()),
                 };
@@ -94,12 +97,17 @@ impl<T: Serialize + Send + Sync + 'static> NodeConnection<T> {
                 sleep(PAUSE).await;
             }
         };
-        NodeConnection { queue, task: tokio::spawn(keep).abort_handle(), is_local }
+        NodeConnection { queue, task: tokio::spawn(keep).abort_handle(), is_local, progress }
     }
 
     /// Whether the node was found on this host.
     pub(crate) fn is_local(&self) -> bool {
         self.is_local.load(Relaxed)
+    }
+
+    /// When bulk data last moved on it, ns.
+    pub(crate) fn progress_ns(&self) -> u64 {
+        self.progress.last_ns()
     }
 
     /// Sends something after everything that was given before.
@@ -186,7 +194,7 @@ pub(crate) async fn call_extended(
 }
 
 async fn talk<T: Serialize, R: DeserializeOwned>(
-    stream: Stream,
+    stream: progress::Watched<Stream>,
     caller: Caller,
     waiting: &mut mpsc::UnboundedReceiver<Outgoing<T>>,
     received: &impl Fn(R, RawExtension),

@@ -81,6 +81,10 @@ fn writes_reads_and_a_transfer_cost_no_replica() {
     for vm in ["bulk -v data:/data --primary a --backup b", "other --primary b --backup a"] {
         site.0.run("you", &format!("lockstep protect {vm} -m {MEMORY_MIB} talker:1"));
     }
+    // Beside a dozen other transfers at 100 Mbit/s, one record of a volume takes longer than a node's lease.
+    site.throttle(8, 50);
+    site.survives("lockstep exec bulk -- dd if=/dev/urandom of=/data/file bs=1M count=3 conv=fsync", 0);
+
     site.throttle(count_from("LOCKSTEP_MBIT", 100), count_from("LOCKSTEP_QUEUE_MS", 500));
 
     let write = format!("dd if=/dev/urandom bs=1M count={file_mib} 2>/dev/null | tee /data/file | md5sum; sync");

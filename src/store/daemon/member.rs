@@ -12,6 +12,7 @@ use tokio::task::spawn_blocking;
 
 use super::calm::Calm;
 use super::commands::{Commands, Memory};
+use super::congestion::Congestion;
 use super::history::ChainLogger;
 use super::{ExtendedFrame, Shared};
 use crate::blocks::access::StoredVolume;
@@ -82,6 +83,7 @@ pub struct Member {
     manager: Manager,
     history: ChainLogger,
     calm: Calm,
+    congestion: Congestion,
     window: Window,
     /// An attempt to change the catalogue is under way.
     is_managing: bool,
@@ -123,6 +125,7 @@ impl Member {
             manager,
             history,
             calm: Calm::default(),
+            congestion: Congestion::default(),
             window: Window::default(),
             is_managing: false,
             storage,
@@ -371,7 +374,9 @@ impl Member {
     fn report(&mut self) {
         let now = boot_clock_ns();
         let chain = self.node.config().clone();
-        let status = self.manager.report(now, &chain, self.node.status(now));
+        let mut status = self.node.status(now);
+        self.congestion.excuse(now, &mut status.silent, |node| self.shared.progress_ns(node));
+        let status = self.manager.report(now, &chain, status);
         let is_known = self.reported.as_ref().is_some_and(|(old, at)| {
             (old.epoch, old.standing, &old.silent) == (status.epoch, status.standing, &status.silent)
                 && now < at + REPORT_NS

@@ -7,6 +7,7 @@
 //! | `calm` | tells when a volume needs few looks at the clock |
 //! | [`member`] | runs one node's part of one volume |
 //! | [`commands`] | carries out the commands to a volume's storage |
+//! | `congestion` | tells a congested link from a broken one |
 //! | `damage` | puts damaged files aside, so that the node gets new copies |
 //! | `history` | logs the changes of a volume's chain |
 //! | `intake` | limits the data that waits for the disk |
@@ -25,6 +26,7 @@
 
 mod calm;
 pub mod commands;
+mod congestion;
 mod damage;
 mod disk;
 pub mod export;
@@ -56,7 +58,7 @@ use crate::catalogue::{CatalogueError, Known, NodeRecord, Numbered, Register, Vo
 use crate::chain::config::NodeId;
 use crate::client::LocalNode;
 use crate::clock::random;
-use crate::link::NodeConnection;
+use crate::link::{NodeConnection, Progress};
 use crate::machine_log;
 use crate::machine_log::files::FilesError;
 use crate::machine_log::server::Logs;
@@ -134,6 +136,8 @@ pub struct Shared {
     logs: Logs,
     known: Known,
     links: RwLock<BTreeMap<NodeId, Peer>>,
+    /// The progress of the connections from other nodes.
+    incoming: RwLock<BTreeMap<NodeId, Progress>>,
     /// The other nodes that have said that they have room to spare.
     spare_room: watch::Sender<BTreeSet<NodeId>>,
     promises: std::sync::Mutex<promises::Promises>,
@@ -282,6 +286,7 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
         reads_catalogue: Arc::default(),
         failures,
         served: watch::Sender::default(),
+        incoming: RwLock::default(),
     });
     let asked = shared.clone();
     let ask = move |volume, request, answers| {
@@ -355,6 +360,16 @@ impl Shared {
                 return;
             }
         }
+    }
+
+    fn progress_from(&self, node: NodeId) -> Progress {
+        self.incoming.write().unwrap_or_else(PoisonError::into_inner).entry(node).or_default().clone()
+    }
+
+    /// When bulk data last moved to or from a node, ns.
+    fn progress_ns(&self, node: NodeId) -> u64 {
+        let sent_ns = self.links().get(&node).map_or(0, |peer| peer.link.progress_ns());
+        sent_ns.max(self.progress_from(node).last_ns())
     }
 
     /// Connects to the nodes that are new, or have a new process. The connection to the earlier one may lead to another

@@ -170,7 +170,8 @@ async fn take(memory: &Arc<Semaphore>, bytes: u32) -> Memory {
 
 /// Hands on what a node says. Records wait while this node's disk is behind, and are not acknowledged meanwhile, which
 /// slows the writers down. The connection is still read, so that pings and reports pass them.
-async fn hear_node(mut stream: Connection, sender: NodeId, shared: &Shared) -> Result<(), FrameError> {
+async fn hear_node(stream: Connection, sender: NodeId, shared: &Shared) -> Result<(), FrameError> {
+    let mut stream = shared.progress_from(sender).watch(stream);
     let hand_on = |NodeFrame { volume, content }, memory| {
         // As if it were lost: it is repeated until there is room, or until this node has left the chain.
         if shared.store.is_exhausted() && intake::bytes_of_frame(&content, 0).is_some() {

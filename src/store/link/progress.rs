@@ -1,0 +1,94 @@
+//! Notes when bulk data last moved on a connection, which shows that its peer lives.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::task::{Context, Poll};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::clock::boot_clock_ns;
+
+/// Pings and reports are far shorter.
+const BULK_BYTES: usize = 4 << 10;
+
+/// See the module. Clones share the time.
+#[derive(Clone, Default)]
+pub struct Progress(Arc<AtomicU64>);
+
+impl Progress {
+    /// By the boot clock. 0: never.
+    pub fn last_ns(&self) -> u64 {
+        self.0.load(Relaxed)
+    }
+
+    /// Wraps a stream whose data counts.
+    pub fn watch<S>(&self, stream: S) -> Watched<S> {
+        Watched { stream, progress: self.clone(), was_blocked: false }
+    }
+
+    fn note(&self) {
+        self.0.store(boot_clock_ns(), Relaxed);
+    }
+}
+
+/// A stream that notes its [`Progress`].
+pub struct Watched<S> {
+    stream: S,
+    progress: Progress,
+    was_blocked: bool,
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        let result = Pin::new(&mut self.stream).poll_read(context, buffer);
+        if buffer.filled().len() - before >= BULK_BYTES {
+            self.progress.note();
+        }
+        result
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.stream).poll_write(context, bytes);
+        // The kernel also takes bytes for a dead peer. Only a living one makes room for more.
+        if std::mem::replace(&mut self.was_blocked, result.is_pending()) && matches!(result, Poll::Ready(Ok(_))) {
+            self.progress.note();
+        }
+        result
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn neither_buffered_writes_nor_short_messages_count() {
+        let ((near, far), sent, received) = (duplex(BULK_BYTES), Progress::default(), Progress::default());
+        let (mut near, mut far) = (sent.watch(near), received.watch(far));
+        near.write_all(&[0; BULK_BYTES]).await.unwrap();
+        far.read_exact(&mut [0; 100]).await.unwrap();
+        assert_eq!([sent.last_ns(), received.last_ns()], [0; 2]);
+        let mut buffer = [0; BULK_BYTES];
+        tokio::try_join!(near.write_all(&[0; BULK_BYTES]), far.read_exact(&mut buffer)).unwrap();
+        assert!(sent.last_ns() > 0 && received.last_ns() > 0);
+    }
+}
