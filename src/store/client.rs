@@ -1,6 +1,8 @@
 //! A volume that a chain of nodes keeps, as its clients use it. Requests survive the loss of nodes and changes of the
 //! chain.
 
+mod retries;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -23,6 +25,7 @@ use crate::extents;
 use crate::link::{NodeConnection, Outgoing};
 use crate::volume::{Extent, Volume};
 use crate::wire::{Answer, Answered, Caller, MAX_DATA, RawExtension};
+use retries::Retries;
 
 /// How long a promise of room holds. The chain may get other members meanwhile.
 const PROMISE_NS: u64 = 10_000_000_000;
@@ -164,6 +167,7 @@ impl ChainVolume {
             catalogue,
             number,
             client,
+            retries: Retries::default(),
             links,
             connected,
             received,
@@ -329,6 +333,7 @@ struct Task {
     catalogue: watch::Receiver<Arc<Numbered>>,
     number: u64,
     client: Client,
+    retries: Retries,
     /// Each request says whether it relies on a promise of room.
     links: BTreeMap<NodeId, NodeConnection<(Request, bool)>>,
     /// Told when there is a new connection.
@@ -370,6 +375,7 @@ impl Task {
                         if reply == Reply::Done && done < id && id < FIRST_OTHER_ID {
                             (done, done_at) = (id, now);
                         }
+                        self.retries.on_reply(id, &reply);
                         self.client.on_reply(now, id, reply, &mut actions);
                     }
                     Answered::Data(data) => {
@@ -384,6 +390,8 @@ impl Task {
                     self.follow_nodes();
                     self.client.on_progress(done, done_at);
                     self.client.on_tick(boot_clock_ns(), &mut actions);
+                    let has_backlog = |node| self.links.get(&node).is_some_and(|link| link.progress().is_blocked());
+                    self.retries.filter(boot_clock_ns(), &mut actions, has_backlog);
                 }
             }
             is_open &= self.act(actions);
@@ -393,6 +401,7 @@ impl Task {
     /// Reads from a node on this host cross no link.
     fn on_connection(&mut self) {
         self.client.on_connection();
+        self.retries.on_connection();
         if self.local.is_none()
             && let Some((node, _)) = self.links.iter().find(|(_, link)| link.is_local())
         {
@@ -481,6 +490,7 @@ impl Task {
             };
             NodeConnection::with_overtaking(address, caller, received, |_| false)
         });
+        self.retries.on_send(boot_clock_ns(), &request);
         let is_promised = self.client.is_in_series(request.id);
         link.send(Outgoing::Now((request, is_promised)));
     }

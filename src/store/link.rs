@@ -105,9 +105,8 @@ impl<T: Serialize + Send + Sync + 'static> NodeConnection<T> {
         self.is_local.load(Relaxed)
     }
 
-    /// When bulk data last moved on it, ns.
-    pub(crate) fn progress_ns(&self) -> u64 {
-        self.progress.last_ns()
+    pub(crate) fn progress(&self) -> &Progress {
+        &self.progress
     }
 
     /// Sends something after everything that was given before.

@@ -83,7 +83,9 @@ fn writes_reads_and_a_transfer_cost_no_replica() {
     }
     // Beside a dozen other transfers at 100 Mbit/s, one record of a volume takes longer than a node's lease.
     site.throttle(8, 50);
-    site.survives("lockstep exec bulk -- dd if=/dev/urandom of=/data/file bs=1M count=3 conv=fsync", 0);
+    let (_, sent_mib) =
+        site.survives("lockstep exec bulk -- dd if=/dev/urandom of=/data/file bs=1M count=3 conv=fsync", 0);
+    assert!(sent_mib < 40, "retries have filled the link");
 
     site.throttle(count_from("LOCKSTEP_MBIT", 100), count_from("LOCKSTEP_QUEUE_MS", 500));
 

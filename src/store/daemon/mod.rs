@@ -368,7 +368,7 @@ impl Shared {
 
     /// When bulk data last moved to or from a node, ns.
     fn progress_ns(&self, node: NodeId) -> u64 {
-        let sent_ns = self.links().get(&node).map_or(0, |peer| peer.link.progress_ns());
+        let sent_ns = self.links().get(&node).map_or(0, |peer| peer.link.progress().last_ns());
         sent_ns.max(self.progress_from(node).last_ns())
     }
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -13,23 +13,35 @@ use crate::clock::boot_clock_ns;
 /// Pings and reports are far shorter.
 const BULK_BYTES: usize = 4 << 10;
 
-/// See the module. Clones share the time.
+/// See the module. Clones share their state.
 #[derive(Clone, Default)]
-pub struct Progress(Arc<AtomicU64>);
+pub struct Progress(Arc<State>);
+
+#[derive(Default)]
+struct State {
+    last_ns: AtomicU64,
+    is_blocked: AtomicBool,
+}
 
 impl Progress {
     /// By the boot clock. 0: never.
     pub fn last_ns(&self) -> u64 {
-        self.0.load(Relaxed)
+        self.0.last_ns.load(Relaxed)
     }
 
-    /// Wraps a stream whose data counts.
+    /// Whether a write waits for the link or the peer.
+    pub fn is_blocked(&self) -> bool {
+        self.0.is_blocked.load(Relaxed)
+    }
+
+    /// Wraps the stream of a new connection.
     pub fn watch<S>(&self, stream: S) -> Watched<S> {
-        Watched { stream, progress: self.clone(), was_blocked: false }
+        self.0.is_blocked.store(false, Relaxed);
+        Watched { stream, progress: self.clone() }
     }
 
     fn note(&self) {
-        self.0.store(boot_clock_ns(), Relaxed);
+        self.0.last_ns.store(boot_clock_ns(), Relaxed);
     }
 }
 
@@ -37,7 +49,6 @@ impl Progress {
 pub struct Watched<S> {
     stream: S,
     progress: Progress,
-    was_blocked: bool,
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
@@ -59,7 +70,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write(context, bytes);
         // The kernel also takes bytes for a dead peer. Only a living one makes room for more.
-        if std::mem::replace(&mut self.was_blocked, result.is_pending()) && matches!(result, Poll::Ready(Ok(_))) {
+        if self.progress.0.is_blocked.swap(result.is_pending(), Relaxed) && matches!(result, Poll::Ready(Ok(_))) {
             self.progress.note();
         }
         result
