@@ -20,14 +20,9 @@ const MAX_UNSENT_BYTES: u32 = 256 << 10;
 /// Sets the options that a service needs.
 pub fn prepare(socket: &TcpStream, service: Service) -> io::Result<()> {
     match service {
-        Service::Channel => {
-            // The channel sends many small frames over a short link, and each of them is awaited. A congestion control
-            // that paces them (BBR, the default on some systems) would delay them. If the kernel offers neither of
-            // these two, keep its default.
-            let offered = |name: &&str| setsockopt(socket, sockopt::TcpCongestion, &(*name).into()).is_ok();
-            let _ = ["cubic", "reno"].iter().find(|name| offered(name));
-        }
+        Service::Channel => avoid_bbr(socket),
         Service::Storage => {
+            avoid_bbr(socket);
             keep_alive(socket, SILENCE)?;
             setsockopt(socket, sockopt::TcpUserTimeout, &(TAKING_TIME.as_millis() as u32))?;
         }
@@ -39,6 +34,14 @@ pub fn prepare(socket: &TcpStream, service: Service) -> io::Result<()> {
     // A congested link may drop a heartbeat several times. With TCP's back-off, three losses would be 1.4 s of silence.
     set_option(socket, libc::IPPROTO_TCP, libc::TCP_THIN_LINEAR_TIMEOUTS, 1);
     socket.set_nodelay(true)
+}
+
+/// BBR, the default congestion control of some systems, delays small frames by pacing them. It also ignores losses, so
+/// its bulk data keeps a short queue full, and starves other connections for a second. If the kernel offers neither
+/// alternative, its default stays.
+fn avoid_bbr(socket: &TcpStream) {
+    let offered = |name: &&str| setsockopt(socket, sockopt::TcpCongestion, &(*name).into()).is_ok();
+    let _ = ["cubic", "reno"].iter().find(|name| offered(name));
 }
 
 /// Sets an option that only tunes a connection, so the kernel may lack it.

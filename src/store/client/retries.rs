@@ -8,7 +8,7 @@ use crate::chain::config::NodeId;
 use crate::chain::message::{Reply, Request, Wish};
 use crate::chain::storage::Change;
 
-/// After this time, writes are retried without a sign of loss, ns. A node ignores those for a volume that it lacks.
+/// After this time, writes are retried without a sign of loss, ns. A node that gives up a volume answers no more.
 const TIMEOUT_NS: u64 = 10_000_000_000;
 
 /// See the module.
