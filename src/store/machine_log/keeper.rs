@@ -160,6 +160,10 @@ impl Look {
         replayer: &impl Replayer,
     ) -> anyhow::Result<()> {
         let snapshots = access.snapshots().await.context("no new snapshot")?;
+        // The host of a new log is about to store the first one, and the next look follows soon.
+        if snapshots.is_empty() && self.failures == 1 {
+            return Ok(());
+        }
         let newest = *snapshots.last().context("no new snapshot: there is no first one")?;
         // After the clock was set back, the next snapshot must not wait until it has caught up.
         let age = Duration::from_nanos(wall_clock_ns().abs_diff(newest.wall_ns));
