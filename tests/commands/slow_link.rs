@@ -69,6 +69,37 @@ impl Site {
     }
 }
 
+/// Beside 16 other transfers at 100 Mbit/s, one record takes longer than a node's lease, and than a client's time-out.
+#[test]
+fn a_slow_write_is_not_multiplied_and_costs_no_copy() {
+    const MIB: u64 = 3;
+    let site = Site(Computers::cluster(&HOSTS, 3));
+    site.0.run("a", "lockstep volume create slow --size 8M");
+    let status = || site.0.run("a", "lockstep volume status slow || true");
+    let before = eventually("the chain is whole", || Some(status()).filter(|it| it.contains("3 of 3 copies")));
+    // With the client there, each link carries the data once.
+    let tail = Vec::from_iter(before.lines().find(|line| line.contains(" tail ")).unwrap().split_whitespace());
+    let (address, _) = tail[1].split_once(':').unwrap();
+    let has_tail = |host: &&str| site.0.run(host, "ip address").contains(&format!(" {address}/"));
+    let client = HOSTS.into_iter().find(has_tail).unwrap();
+    for host in HOSTS {
+        site.0.run(host, "tc qdisc replace dev eth0 root tbf rate 6mbit burst 16kb latency 100ms");
+    }
+
+    let write = format!(
+        "cd /root; jq -r '.members[].authority' /etc/lockstep/cluster.json >ca-cert.pem
+         for file in cert key; do cp /etc/lockstep/keys.pem client-$file.pem; done
+         timeout 120 qemu-io --object tls-creds-x509,id=keys,endpoint=client,dir=. -c 'write 0 {MIB}M' --image-opts \
+             driver=nbd,host={address},port=10809,export=slow,tls-creds=keys,tls-hostname=storage.lockstep"
+    );
+    let sent_before = site.mib(client, SENT);
+    site.0.run(client, &write);
+    let sent = site.mib(client, SENT) - sent_before;
+    println!("{sent} MiB sent for a write of {MIB}");
+    assert_eq!(status().lines().next(), before.lines().next(), "the epoch has changed");
+    assert!((MIB..=3 * MIB).contains(&sent));
+}
+
 #[test]
 fn writes_reads_and_a_transfer_cost_no_replica() {
     let total_mib = count_from("LOCKSTEP_FILL_MIB", 24);
@@ -81,12 +112,6 @@ fn writes_reads_and_a_transfer_cost_no_replica() {
     for vm in ["bulk -v data:/data --primary a --backup b", "other --primary b --backup a"] {
         site.0.run("you", &format!("lockstep protect {vm} -m {MEMORY_MIB} talker:1"));
     }
-    // Beside a dozen other transfers at 100 Mbit/s, one record of a volume takes longer than a node's lease.
-    site.throttle(8, 50);
-    let (_, sent_mib) =
-        site.survives("lockstep exec bulk -- dd if=/dev/urandom of=/data/file bs=1M count=3 conv=fsync", 0);
-    assert!(sent_mib < 40, "retries have filled the link");
-
     site.throttle(count_from("LOCKSTEP_MBIT", 100), count_from("LOCKSTEP_QUEUE_MS", 500));
 
     let write = format!("dd if=/dev/urandom bs=1M count={file_mib} 2>/dev/null | tee /data/file | md5sum; sync");
