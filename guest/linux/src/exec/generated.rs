@@ -160,14 +160,15 @@ pub fn check(&Registers { rip, rsp, .. }: &Registers, address: u64) {
     }
 }
 
-/// Saves a worker, as of php-fpm, a fault for each page that the others have compiled. The entry to such a page is not
+/// Saves each of php-fpm's workers a fault for every page that another has executed. The entry to such a page is not
 /// known yet, so one with any suspect bytes keeps its fault.
 fn check_code_of_others(near: u64) {
-    /// So many bytes of an opcode may be in the page before.
+    /// Up to this many bytes of an opcode may be in the page before.
     const OVERLAP: u64 = 2;
     let memory = memory::current();
     let pages = memory.borrow().code_of_others_near(near);
-    for start in pages.into_iter().filter_map(|page| page.checked_sub(OVERLAP)) {
+    let watched = memory.borrow().watched_call.as_ref().map(|(_, caller)| *caller);
+    for start in pages.into_iter().filter(|&page| Some(page) != watched).filter_map(|page| page.checked_sub(OVERLAP)) {
         // Reading must not wait for a disk.
         let is_present = memory.borrow().is_present(start, false);
         let is_harmless = |code| unrewritten::may_have(code).is_none();

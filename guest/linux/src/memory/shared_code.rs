@@ -62,7 +62,7 @@ impl Memory {
         }
     }
 
-    /// The pages near this one that another process has executed since their last write, and that would fault in this one.
+    /// The pages near this one that have been executed since their last write, but would fault in this process.
     pub fn code_of_others_near(&self, page: u64) -> Vec<u64> {
         let mut found = Vec::new();
         if let Some(((start, area), (pages, index))) = self.area_at(page).zip(self.shared_page(page)) {
