@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use lockstep_transport::timer::Pulse;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::catalogue::{CatalogueError, Known, Numbered};
@@ -158,7 +158,7 @@ impl ChainVolume {
         client.on_reply(now, 0, chain, &mut actions);
         let (answer, claimed) = oneshot::channel();
         let waiting = BTreeMap::from([(CLAIM, Waiting::new(answer, None))]);
-        let (links, connected, end) = (BTreeMap::new(), Arc::default(), Arc::default());
+        let (links, (connected, connections), end) = (BTreeMap::new(), mpsc::unbounded_channel(), Arc::default());
         let (known, own_end) = (known.clone(), Arc::clone(&end));
         let promised_until_ns = Arc::default();
         let mut task = Task {
@@ -169,6 +169,7 @@ impl ChainVolume {
             client,
             retries: Retries::default(),
             links,
+            connections,
             connected,
             received,
             waiting,
@@ -336,8 +337,9 @@ struct Task {
     retries: Retries,
     /// Each request says whether it relies on a promise of room.
     links: BTreeMap<NodeId, NodeConnection<(Request, bool)>>,
-    /// Told when there is a new connection.
-    connected: Arc<Notify>,
+    /// The nodes with a new connection.
+    connections: mpsc::UnboundedReceiver<NodeId>,
+    connected: mpsc::UnboundedSender<NodeId>,
     received: mpsc::UnboundedSender<Answering>,
     waiting: BTreeMap<u64, Waiting>,
     /// Why the client can go on no more.
@@ -384,7 +386,7 @@ impl Task {
                         }
                     }
                 },
-                () = self.connected.notified() => self.on_connection(),
+                Some(node) = self.connections.recv() => self.on_connection(node),
                 () = pulse.tick(IDLE_TICK) => self.follow_nodes(),
                 _ = ticks.tick(), if self.client.has_work() => {
                     self.follow_nodes();
@@ -398,10 +400,12 @@ impl Task {
         }
     }
 
-    /// Reads from a node on this host cross no link.
-    fn on_connection(&mut self) {
+    fn on_connection(&mut self, node: NodeId) {
         self.client.on_connection();
-        self.retries.on_connection();
+        if self.client.config().head() == Some(node) {
+            self.retries.suspect_loss();
+        }
+        // Reads from a node on this host cross no link.
         if self.local.is_none()
             && let Some((node, _)) = self.links.iter().find(|(_, link)| link.is_local())
         {
@@ -479,7 +483,8 @@ impl Task {
             let address = move || known.newest().catalogue.nodes.get(&node).map(|record| record.address.clone());
             let connected = self.connected.clone();
             let caller = move |_| {
-                connected.notify_one();
+                // The task outlives its links.
+                let _ = connected.send(node);
                 Caller::Client { volume }
             };
             let promised_until_ns = self.promised_until_ns.clone();
@@ -490,7 +495,7 @@ impl Task {
             };
             NodeConnection::with_overtaking(address, caller, received, |_| false)
         });
-        self.retries.on_send(boot_clock_ns(), &request);
+        self.retries.on_send(&request);
         let is_promised = self.client.is_in_series(request.id);
         link.send(Outgoing::Now((request, is_promised)));
     }

@@ -86,7 +86,7 @@ impl<T: Serialize + Send + Sync + 'static> NodeConnection<T> {
                 let failed = match connect(address()).await {
                     Ok(mut stream) => {
                         found_local.store(stream.is_within_host(), Relaxed);
-                        talk(own_progress.watch(stream), caller(attempt), &mut waiting, &received, overtake).await
+                        talk(stream, &own_progress, caller(attempt), &mut waiting, &received, overtake).await
                     }
                     Err(error) => Err(error.into()),
                 };
@@ -105,6 +105,7 @@ impl<T: Serialize + Send + Sync + 'static> NodeConnection<T> {
         self.is_local.load(Relaxed)
     }
 
+    /// The progress of what it sends.
     pub(crate) fn progress(&self) -> &Progress {
         &self.progress
     }
@@ -193,7 +194,8 @@ pub(crate) async fn call_extended(
 }
 
 async fn talk<T: Serialize, R: DeserializeOwned>(
-    stream: progress::Watched<Stream>,
+    stream: Stream,
+    progress: &Progress,
     caller: Caller,
     waiting: &mut mpsc::UnboundedReceiver<Outgoing<T>>,
     received: &impl Fn(R, RawExtension),
@@ -215,7 +217,7 @@ async fn talk<T: Serialize, R: DeserializeOwned>(
         Outgoing::Later(_) => held.push_back(item),
     };
     let writing = async {
-        let mut writer = with_write_timeout(writer);
+        let mut writer = with_write_timeout(progress.watch(writer));
         let mut buffer = Vec::new();
         // What has arrived behind an item that was not ready, or behind a backlog.
         let mut held = VecDeque::new();

@@ -97,7 +97,7 @@ fn a_slow_write_is_not_multiplied_and_costs_no_copy() {
     let sent = site.mib(client, SENT) - sent_before;
     println!("{sent} MiB sent for a write of {MIB}");
     assert_eq!(status().lines().next(), before.lines().next(), "the epoch has changed");
-    assert!((MIB..=3 * MIB).contains(&sent));
+    assert!((MIB..2 * MIB).contains(&sent));
 }
 
 #[test]

@@ -8,16 +8,18 @@ use crate::chain::config::NodeId;
 use crate::chain::message::{Reply, Request, Wish};
 use crate::chain::storage::Change;
 
-/// After this time, writes are retried without a sign of loss, ns. A node that gives up a volume answers no more.
-const TIMEOUT_NS: u64 = 10_000_000_000;
+/// After this time, ns, a retry passes without a sign of loss. A node that gives up a volume drops the waiting requests
+/// without a refusal.
+const MAX_HOLD_NS: u64 = 10_000_000_000;
 
-/// See the module.
+/// See the module. Writes are known by the numbers of their requests.
 #[derive(Default)]
 pub(super) struct Retries {
-    /// When the last write was sent, ns.
-    sent_at: u64,
-    /// Since the last retry, a change was refused, or a connection was made.
-    suspects_loss: bool,
+    newest_sent: u64,
+    /// The writes up to this one may be lost.
+    newest_suspect: u64,
+    /// The oldest write whose retry is held back, and since when, ns.
+    held: Option<(u64, u64)>,
 }
 
 fn is_write(request: &Request) -> bool {
@@ -25,31 +27,36 @@ fn is_write(request: &Request) -> bool {
 }
 
 impl Retries {
-    pub fn on_send(&mut self, now: u64, request: &Request) {
+    pub fn on_send(&mut self, request: &Request) {
         if is_write(request) {
-            self.sent_at = now;
+            self.newest_sent = self.newest_sent.max(request.id);
         }
     }
 
     pub fn on_reply(&mut self, id: u64, reply: &Reply) {
-        self.suspects_loss |= *reply != Reply::Done && (1..FIRST_OTHER_ID).contains(&id);
+        if *reply != Reply::Done && (1..FIRST_OTHER_ID).contains(&id) {
+            self.suspect_loss();
+        }
     }
 
-    pub fn on_connection(&mut self) {
-        self.suspects_loss = true;
+    /// The head has refused a change, or has a new connection.
+    pub fn suspect_loss(&mut self) {
+        self.newest_suspect = self.newest_sent;
     }
 
-    /// Removes the needless ones from the actions of a tick. `has_backlog`: whether earlier requests to a node are unsent.
+    /// Removes needless retries from the actions of a tick. `has_backlog`: whether earlier requests to a node are unsent.
     pub fn filter(&mut self, now: u64, actions: &mut Vec<Action>, has_backlog: impl Fn(NodeId) -> bool) {
-        let head_of = |action: &Action| match action {
-            Action::Send(head, request) => is_write(request).then_some(*head),
+        let write_in = |action: &Action| match action {
+            Action::Send(head, request) => is_write(request).then_some((*head, request.id)),
             Action::Done(_) | Action::Full(_) | Action::Failed(_) => None,
         };
-        let Some(head) = actions.iter().find_map(head_of) else { return };
-        if (self.suspects_loss || now >= self.sent_at + TIMEOUT_NS) && !has_backlog(head) {
-            self.suspects_loss = false;
+        let Some((head, oldest)) = actions.iter().find_map(write_in) else { return };
+        let since = self.held.take().filter(|(id, _)| *id == oldest).map_or(now, |(_, since)| since);
+        if (oldest <= self.newest_suspect || now >= since + MAX_HOLD_NS) && !has_backlog(head) {
+            self.newest_suspect = 0;
         } else {
-            actions.retain(|action| head_of(action).is_none());
+            self.held = Some((oldest, since));
+            actions.retain(|action| write_in(action).is_none());
         }
     }
 }
@@ -71,13 +78,16 @@ mod tests {
             actions.len() == 2
         };
         let (mut retries, refusal) = (Retries::default(), Reply::Refused(Refusal::NotNow));
-        retries.on_send(1, &write);
+        retries.suspect_loss();
+        retries.on_send(&write);
         // Questions for the chain are always refused.
         retries.on_reply(0, &refusal);
-        assert_eq!([TIMEOUT_NS, TIMEOUT_NS + 1].map(|now| passes(&mut retries, now, false)), [false, true]);
+        assert!(!passes(&mut retries, 1, false));
+        retries.on_send(&Request { id: 3, ..write.clone() });
+        assert_eq!([MAX_HOLD_NS, MAX_HOLD_NS + 1].map(|now| passes(&mut retries, now, false)), [false, true]);
         retries.on_reply(2, &refusal);
         assert_eq!([true, false, false].map(|has_backlog| passes(&mut retries, 2, has_backlog)), [false, true, false]);
-        retries.on_connection();
+        retries.suspect_loss();
         assert!(passes(&mut retries, 2, false));
     }
 }

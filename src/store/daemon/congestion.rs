@@ -7,17 +7,11 @@ use std::collections::BTreeMap;
 
 use crate::chain::config::NodeId;
 
-/// A link counts as congested for this long after bulk data has arrived, ns.
-const AFTER_RECEIVING_NS: u64 = 1_000_000_000;
-/// The same after a write that had to wait. The kernel has yet to send its bytes.
-const AFTER_SENDING_NS: u64 = 2_000_000_000;
-/// Congestion explains no longer silence, ns. The data may be that of other volumes.
+/// A link on which no bulk data has moved for this long is not congested, ns. It equals the lease, so both sides
+/// of a partition still report it at about the same time.
+const STILL_NS: u64 = 1_000_000_000;
+/// The longest silence that congestion excuses, ns. The data may be that of other volumes.
 const MAX_SILENCE_NS: u64 = 10_000_000_000;
-
-/// Until when a link counts as congested, if bulk data last moved at these times.
-pub(super) fn lasts_until(sent_ns: u64, received_ns: u64) -> u64 {
-    (sent_ns + AFTER_SENDING_NS).max(received_ns + AFTER_RECEIVING_NS)
-}
 
 /// The members of one chain that do not answer in time.
 #[derive(Default)]
@@ -26,12 +20,13 @@ pub(super) struct Congestion {
 }
 
 impl Congestion {
-    /// Removes those from `silent` whose answers wait behind bulk data.
-    pub fn excuse(&mut self, now: u64, silent: &mut Vec<NodeId>, congested_until: impl Fn(NodeId) -> u64) {
+    /// Removes those from `silent` whose answers wait behind bulk data. `progress_ns`: when such data last moved to or
+    /// from a node.
+    pub fn excuse(&mut self, now: u64, silent: &mut Vec<NodeId>, progress_ns: impl Fn(NodeId) -> u64) {
         self.silent_since.retain(|node, _| silent.contains(node));
         silent.retain(|&node| {
             let since = *self.silent_since.entry(node).or_insert(now);
-            now >= congested_until(node).min(since + MAX_SILENCE_NS)
+            now >= (progress_ns(node) + STILL_NS).min(since + MAX_SILENCE_NS)
         });
     }
 }
@@ -45,9 +40,7 @@ mod tests {
         let mut congestion = Congestion::default();
         let mut reported = |seconds: u64, mut silent: Vec<NodeId>| {
             let now = seconds * 1_000_000_000;
-            congestion.excuse(now, &mut silent, |node| {
-                if node == 1 { lasts_until(now, 0) } else { lasts_until(0, now - AFTER_RECEIVING_NS) }
-            });
+            congestion.excuse(now, &mut silent, |node| if node == 1 { now } else { now - STILL_NS });
             silent
         };
         assert_eq!([reported(100, vec![1, 2]), reported(109, vec![1, 2])], [[2]; 2]);

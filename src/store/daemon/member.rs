@@ -375,7 +375,7 @@ impl Member {
         let now = boot_clock_ns();
         let chain = self.node.config().clone();
         let mut status = self.node.status(now);
-        self.congestion.excuse(now, &mut status.silent, |node| self.shared.congested_until(node));
+        self.congestion.excuse(now, &mut status.silent, |node| self.shared.progress_ns(node));
         let status = self.manager.report(now, &chain, status);
         let is_known = self.reported.as_ref().is_some_and(|(old, at)| {
             (old.epoch, old.standing, &old.silent) == (status.epoch, status.standing, &status.silent)

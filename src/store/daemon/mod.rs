@@ -366,10 +366,10 @@ impl Shared {
         self.incoming.write().unwrap_or_else(PoisonError::into_inner).entry(node).or_default().clone()
     }
 
-    /// Until when the link with a node counts as congested, ns.
-    fn congested_until(&self, node: NodeId) -> u64 {
+    /// When bulk data last moved to or from a node, ns.
+    fn progress_ns(&self, node: NodeId) -> u64 {
         let sent_ns = self.links().get(&node).map_or(0, |peer| peer.link.progress().last_ns());
-        congestion::lasts_until(sent_ns, self.progress_from(node).last_ns())
+        sent_ns.max(self.progress_from(node).last_ns())
     }
 
     /// Connects to the nodes that are new, or have a new process. The connection to the earlier one may lead to another

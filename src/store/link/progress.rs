@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::clock::boot_clock_ns;
 
-/// Pings and reports are far shorter.
+/// A read for this many bytes is for bulk data. Pings and reports are far shorter.
 const BULK_BYTES: usize = 4 << 10;
 
 /// See the module. Clones share their state.
@@ -25,6 +25,7 @@ struct State {
 
 impl Progress {
     /// By the boot clock. 0: never.
+    #[cfg(any(test, feature = "node"))]
     pub fn last_ns(&self) -> u64 {
         self.0.last_ns.load(Relaxed)
     }
@@ -34,7 +35,7 @@ impl Progress {
         self.0.is_blocked.load(Relaxed)
     }
 
-    /// Wraps the stream of a new connection.
+    /// Wraps the stream of a new connection. Its reader must ask for one message at a time.
     pub fn watch<S>(&self, stream: S) -> Watched<S> {
         self.0.is_blocked.store(false, Relaxed);
         Watched { stream, progress: self.clone() }
@@ -57,9 +58,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
+        let wanted = buffer.remaining();
         let result = Pin::new(&mut self.stream).poll_read(context, buffer);
-        if buffer.filled().len() - before >= BULK_BYTES {
+        if wanted >= BULK_BYTES && buffer.remaining() < wanted {
             self.progress.note();
         }
         result
@@ -93,9 +94,9 @@ mod tests {
 
     #[tokio::test]
     async fn neither_buffered_writes_nor_short_messages_count() {
-        let ((near, far), sent, received) = (duplex(BULK_BYTES), Progress::default(), Progress::default());
+        let ((near, far), sent, received) = (duplex(1000), Progress::default(), Progress::default());
         let (mut near, mut far) = (sent.watch(near), received.watch(far));
-        near.write_all(&[0; BULK_BYTES]).await.unwrap();
+        near.write_all(&[0; 100]).await.unwrap();
         far.read_exact(&mut [0; 100]).await.unwrap();
         assert_eq!([sent.last_ns(), received.last_ns()], [0; 2]);
         let mut buffer = [0; BULK_BYTES];

@@ -160,7 +160,7 @@ impl Look {
         replayer: &impl Replayer,
     ) -> anyhow::Result<()> {
         let snapshots = access.snapshots().await.context("no new snapshot")?;
-        // The host of a new log is about to store the first one, and the next look follows soon.
+        // This look counts as a failure already, so the next one follows soon. A new log has its snapshot by then.
         if snapshots.is_empty() && self.failures == 1 {
             return Ok(());
         }
