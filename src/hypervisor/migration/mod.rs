@@ -21,6 +21,7 @@ use crate::console::buffer::ConsoleBuffer;
 mod backlog;
 pub(crate) mod checkpoints;
 pub mod chunk;
+pub(crate) mod heap;
 pub mod precopy;
 mod progress;
 pub mod snapshot;

@@ -66,6 +66,7 @@ pub fn stream(vm: VmHandle) -> io::Result<mpsc::Receiver<Vec<u8>>> {
         if let Err(error) = send(&vm, Frames(frames)) {
             tracing::warn!(error = &error as &dyn std::error::Error, "no snapshot");
         }
+        super::heap::release_free_memory();
     })?;
     Ok(to_send)
 }

@@ -381,7 +381,9 @@ impl Copier {
         let last = last?;
         let bytes: usize = last.chunks.iter().map(Vec::len).sum();
         self.progress.sent_bytes.fetch_add(bytes as u64, SeqCst);
-        self.send_last(last).map(|()| changes)
+        self.send_last(last)?;
+        super::heap::release_free_memory();
+        Ok(changes)
     }
 
     fn send_last(&mut self, last: LastPart) -> Result<(), CopyError> {

@@ -26,6 +26,7 @@ use super::growth::{Growth, SHORTAGE_PAUSE, STEP_BYTES};
 use super::pace::Pace;
 use crate::host::outgoing::{Outgoing, Place};
 use crate::migration::VmHandle;
+use crate::migration::heap::release_free_memory;
 use crate::migration::precopy::{self, CopyError, Destination, Still};
 use crate::status::details::SnapshotStatus;
 
@@ -209,6 +210,7 @@ impl Maker {
             self.previous.take_if(|(series, _)| series.is_long() || self.growth.wants_whole(logged));
             let (began, work, is_increment) = (Instant::now(), self.work(), self.previous.is_some());
             let made = self.make().await.map_err(|error| format!("{error:#}"));
+            release_free_memory();
             // Waiting for sick nodes must not put off the next attempt for long.
             let rest = began.elapsed().min(LONGEST_SNAPSHOT) * REST_FACTOR;
             match made {
