@@ -150,31 +150,11 @@ pub fn check(&Registers { rip, rsp, .. }: &Registers, address: u64) {
     let pages = page..page + if has_next { 2 * PAGE } else { PAGE };
     if area.is_private_memory() {
         patch(rip, start..pages.end);
-    } else {
-        check_code_of_others(page);
     }
     // The TLB may have loaded the old entry again.
     Stale::Rights.flush(true);
     if area.is_private_memory() && memory.borrow().watches < MAX_WATCHES {
         watch(pages, rsp, area.protection.write);
-    }
-}
-
-/// Saves each of php-fpm's workers a fault for every page that another has executed. The entry to such a page is not
-/// known yet, so one with any suspect bytes keeps its fault.
-fn check_code_of_others(near: u64) {
-    /// Up to this many bytes of an opcode may be in the page before.
-    const OVERLAP: u64 = 2;
-    let memory = memory::current();
-    let pages = memory.borrow().code_of_others_near(near);
-    let watched = memory.borrow().watched_call.as_ref().map(|(_, caller)| *caller);
-    for start in pages.into_iter().filter(|&page| Some(page) != watched).filter_map(|page| page.checked_sub(OVERLAP)) {
-        // Reading must not wait for a disk.
-        let is_present = memory.borrow().is_present(start, false);
-        let is_harmless = |code| unrewritten::may_have(code).is_none();
-        if is_present && user::input(start, (OVERLAP + PAGE) as usize).is_ok_and(is_harmless) {
-            memory.borrow().allow_execution(start + OVERLAP, true);
-        }
     }
 }
 

@@ -75,7 +75,7 @@ impl Stale {
 }
 
 /// The multiple of `pages` pages that contains `page`, as far as it is in `within`.
-pub(super) fn around(page: u64, pages: u64, within: &Range<u64>) -> Range<u64> {
+fn around(page: u64, pages: u64, within: &Range<u64>) -> Range<u64> {
     let first = page - page % (pages * PAGE);
     first.max(within.start)..(first + pages * PAGE).min(within.end)
 }

@@ -5,20 +5,16 @@
 
 use alloc::collections::BTreeMap;
 use alloc::rc::Rc;
-use alloc::vec::Vec;
 use core::cell::{Cell, RefCell};
 use core::ops::Range;
 
 use lockstep_runtime::safepoint;
 
-use super::fault::{Stale, around};
+use super::fault::Stale;
 use super::frames::PAGE;
 use super::page_map::{Access, Mapping};
 use super::pages::Pages;
 use super::{Backing, Memory, spaces};
-
-/// The pages that a process may check together, if others have executed them.
-const CHECK_AROUND: u64 = 64;
 
 /// The code in one shared memory.
 #[derive(Default)]
@@ -60,19 +56,6 @@ impl Memory {
                 self.map.flush();
             }
         }
-    }
-
-    /// The pages near this one that have been executed since their last write, but would fault in this process.
-    pub fn code_of_others_near(&self, page: u64) -> Vec<u64> {
-        let mut found = Vec::new();
-        if let Some(((start, area), (pages, index))) = self.area_at(page).zip(self.shared_page(page)) {
-            let first = index - (page - start) / PAGE;
-            self.map.each(around(page, CHECK_AROUND, &(start..area.end)), |at, mapping| {
-                let is_unchanged = || pages.code.executed.borrow().get(&(first + (at - start) / PAGE)) == Some(&false);
-                found.extend((!mapping.execute && is_unchanged()).then_some(at));
-            });
-        }
-        found
     }
 
     /// Completes a write fault, if the page has shared code.

@@ -71,17 +71,6 @@ static void compile_in_a_worker(int rights) {
     assert(wait_status() == 0);
 }
 
-// Those of its pages that may have a clock instruction are still checked from their entry.
-static void run_code_of_a_worker(int suspect_pages) {
-    char *code = memset(map(0, PAGES * PAGE, MAP_SHARED, -1), 0xc3, PAGES * PAGE);
-    for (int page = 0; page < suspect_pages; page++) memcpy(code + page * PAGE + 1, "\x0f\x31", 2);
-    OK(mprotect(code, PAGES * PAGE, PROT_READ | PROT_EXEC));
-    if (!OK(fork())) run(code), _exit(0);
-    assert(wait_status() == 0);
-    long count = faults_of_calls(code);
-    assert(count >= suspect_pages && count <= suspect_pages + 8);
-}
-
 static void write_through_an_alias(void) {
     // inc dword [rdi]; ret
     static const char INCREMENT[] = "\xff\x07\xc3";
@@ -108,7 +97,5 @@ int main(void) {
     compile(MAP_SHARED, PROT_READ | PROT_WRITE);
     compile_in_a_worker(PROT_READ | PROT_EXEC);
     compile_in_a_worker(PROT_READ | PROT_WRITE | PROT_EXEC);
-    run_code_of_a_worker(0);
-    run_code_of_a_worker(PAGES / 2);
     write_through_an_alias();
 }
