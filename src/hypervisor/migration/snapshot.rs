@@ -124,6 +124,7 @@ pub fn take_every(every: Duration, vm: VmHandle, log: SharedLog) -> io::Result<(
                 // The next snapshot may succeed.
                 Err(error) => tracing::warn!(error = &error as &dyn std::error::Error, "no snapshot in the log"),
             }
+            super::heap::release_free_memory();
         }
     })?;
     Ok(())

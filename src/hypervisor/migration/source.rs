@@ -350,7 +350,11 @@ impl Copier {
         };
         let changes = match checkpoints.missing.take() {
             Some(pages) => Changes::of(pages),
-            None => self.copy_all(vm, disk, at_pause.clone())?,
+            None => {
+                let copied = self.copy_all(vm, disk, at_pause.clone());
+                super::heap::release_free_memory();
+                copied?
+            }
         };
         let Some(every) = self.settings.checkpoint_every else { return Ok(()) };
         let cancel = self.cancel.clone();
@@ -381,9 +385,7 @@ impl Copier {
         let last = last?;
         let bytes: usize = last.chunks.iter().map(Vec::len).sum();
         self.progress.sent_bytes.fetch_add(bytes as u64, SeqCst);
-        self.send_last(last)?;
-        super::heap::release_free_memory();
-        Ok(changes)
+        self.send_last(last).map(|()| changes)
     }
 
     fn send_last(&mut self, last: LastPart) -> Result<(), CopyError> {

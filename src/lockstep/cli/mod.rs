@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods, reason = "this module connects lockstep with the host")]
 
 pub mod agent;
+mod allocator;
 #[cfg(feature = "arbiter")]
 pub mod arbiter;
 mod args;
@@ -275,6 +276,10 @@ pub fn exit_status(error: &anyhow::Error) -> u8 {
 
 /// Runs the subcommand.
 pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
+    use Command::{Backup, Primary, Record, Restore, Run};
+    if matches!(cli.command, Run(_) | Record(_) | Primary(_) | Backup(_) | Restore(_)) {
+        allocator::tune_for_hypervisor();
+    }
     backend::settle(cli.backend, cli.command.guests())?;
     lockstep_transport::configure(Settings { keys: cli.keys, insecure_plaintext: cli.insecure_plaintext });
     lockstep_transport::trust_users(cli.trust_user);

@@ -28,7 +28,6 @@ use lockstep_store::space::reclaim::{Disposable, Holder, Reclaimer};
 use lockstep_store::space::{self, Limits};
 use lockstep_store::wire::DiskHealth;
 use lockstep_transport::Service;
-use nix::libc;
 use tokio::time::{sleep, timeout};
 
 use super::args::hosts::address;
@@ -134,7 +133,7 @@ pub fn run(args: StoreArgs) -> anyhow::Result<ExitCode> {
     lockstep_hypervisor::files::create_private_directory(&data)?;
     wait_for_predecessor([&listen_at, &nbd], || Store::is_in_use(&data));
     lockstep_hypervisor::output::messages::write_in_background();
-    keep_buffers();
+    super::allocator::tune_for_store();
     let mut limits = Limits::default();
     (limits.reserve, limits.history) = (args.keep_free, args.history_budget);
     space::configure(limits);
@@ -210,17 +209,6 @@ fn node_runtime() -> std::io::Result<tokio::runtime::Runtime> {
         builder.worker_threads(half).on_thread_park(|| IS_REALTIME.with(|_| ()));
     }
     builder.thread_name("store").enable_all().build()
-}
-
-/// Has the allocator keep the memory of large buffers. By default it returns most of them to the kernel after each read
-/// of a client. To get that memory again, filled with zeros, takes a quarter of the next read's time.
-fn keep_buffers() {
-    #[cfg(target_env = "gnu")]
-    // SAFETY: these calls only change parameters of the allocator. No other thread runs yet.
-    unsafe {
-        libc::mallopt(libc::M_MMAP_THRESHOLD, 4 << 20);
-        libc::mallopt(libc::M_TRIM_THRESHOLD, 8 << 20);
-    }
 }
 
 /// Whether the node at `address` can take writes, and its metrics.

@@ -1,4 +1,5 @@
-// The guest of scale.rs. `files COUNT` and `names COUNT` work on /data; then it echoes bytes at port 7000.
+// The guest of scale.rs. `files COUNT` and `names COUNT` work on /data, and `dirty` keeps writing to its
+// memory. Then it echoes bytes at port 7000.
 
 #define _GNU_SOURCE
 #include <assert.h>
@@ -46,7 +47,14 @@ static void names(int count) {
     assert(count == 0);
 }
 
+// Changes pages faster than they are copied, so that many are left for a snapshot's pause.
+static void dirty(void) {
+    static volatile char pages[16384][4096];
+    for (unsigned i = 0;; i++) pages[i % 16384][0] = 1;
+}
+
 int main(int count, char **words) {
+    if (count == 2 && !fork()) dirty();
     if (count == 3) {
         assert(!chdir("/data"));
         (strcmp(words[1], "files") ? names : files)(atoi(words[2]));

@@ -1,4 +1,4 @@
-//! Compares the counts of some work at one size and at ten times that.
+//! Compares the counts of some work at one size and at ten times that, and checks that finished work keeps no memory.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -13,7 +13,8 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use support::{PATIENCE, count_from};
 use tempfile::TempDir;
 
-use super::hosted::protected;
+use super::growth::Growth;
+use super::hosted::{ask, protected};
 use super::usage;
 use crate::files::output;
 use crate::trial::wait;
@@ -51,7 +52,7 @@ impl Guest {
         let mut command =
             lockstep("run --memory 272 --ulimit nofile=20000 --net user -p 7000:7000 --pcap pcap".split(' '));
         command.current_dir(&directory);
-        if !work.is_empty() {
+        if let ["files" | "names", _] = work {
             let format = "-t ext4 -b 1024 -I 256 -N 300000 disk 2G".split(' ');
             output(Command::new("mke2fs").args(format).current_dir(&directory)).unwrap();
             command.args(["--disk", "disk"]);
@@ -128,6 +129,44 @@ fn ended_connections_take_no_memory_of_the_host() {
     });
     println!("the hypervisor has gone from {before} to {after} KiB");
     assert!(after < before + 1024);
+}
+
+#[test]
+fn finished_snapshots_take_no_memory_of_the_host() {
+    let guest = Guest::start(&["dirty"]);
+    let before = guest.host_kib();
+    for _ in 0..2 {
+        let snapshots = ["first", "second"].map(|file| {
+            let mut command = lockstep(["snapshot", "--overwrite", Guest::CONTROL, file]);
+            command.current_dir(&guest.directory);
+            Process::start(file, command, None).unwrap()
+        });
+        for snapshot in snapshots {
+            snapshot.succeeds().unwrap();
+        }
+    }
+    let released = wait("the memory is released", || Ok(guest.host_kib() < before + (16 << 10)));
+    println!("the hypervisor has gone from {before} to {} KiB", guest.host_kib());
+    released.unwrap();
+}
+
+#[test]
+fn finished_switches_take_no_memory_of_the_hosts() {
+    let cluster = Cluster::start().unwrap();
+    let image = support::linux::busybox_image(cluster.directory(), "root", &[]);
+    ask(&cluster, &format!("protect vm --memory 272 --root {image} -- /bin/busybox sleep 1d")).unwrap();
+    let (mut growth, rounds) = (Growth::default(), 96);
+    for round in 0..rounds {
+        protected(&cluster, |_| true).unwrap();
+        let all = HOSTS.into_iter().flat_map(|host| usage::of_processes(NAMES[host], &cluster.network(host), 1024));
+        let replicas = Vec::from_iter(all.filter(|it| it.owner.contains("replica")));
+        let kib = Vec::from_iter(replicas.iter().filter(|it| it.what == "KiB").map(|it| it.value));
+        assert!(round > 0 || kib[0].abs_diff(kib[1]) < 8 << 10, "the primary keeps what it has sent: {kib:?} KiB");
+        growth.note(round, rounds, replicas);
+        ask(&cluster, "switch vm").unwrap();
+    }
+    let leaks = growth.leaks();
+    assert!(leaks.is_empty(), "{leaks:#?}");
 }
 
 #[test]
