@@ -7,6 +7,7 @@ use super::catalogue::replacement;
 use super::client::{Command, LogAccess, LogState};
 use super::renewal::{new_copies, renewed};
 use super::room::Rooms;
+use super::snapshots::SnapshotError;
 use crate::catalogue::{Catalogue, Known};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -72,6 +73,14 @@ impl Upkeep {
                 }
             }
         }
+    }
+
+    /// [`LogAccess::announce_snapshots`] for the writer's nodes. If each VM read the catalogue of all VMs for that, the
+    /// traffic of an idle cluster would be quadratic.
+    #[doc(hidden)]
+    pub async fn announce_snapshots(&self) -> Result<(), SnapshotError> {
+        let configuration = self.state.borrow().configuration.clone();
+        self.access.announce_to(&configuration).await
     }
 
     /// Asks the nodes for their space. It needs no arbiter, and waits little for a silent node.

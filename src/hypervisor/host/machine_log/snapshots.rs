@@ -17,6 +17,7 @@ use lockstep_machine::os::priority::set_ordinary_priority;
 use lockstep_machine::os::task::Runtime;
 use lockstep_store::machine_log::client::{LogAccess, MachineLog, Progress};
 use lockstep_store::machine_log::snapshots::{ANNOUNCEMENT_PAUSE, Series, SnapshotRecord};
+use lockstep_store::machine_log::upkeep::Upkeep;
 use lockstep_store::space::ScratchWriter;
 use tempfile::NamedTempFile;
 use tokio::sync::{oneshot, watch};
@@ -105,6 +106,7 @@ impl SnapshotThread {
             vm,
             outgoing,
             access: log.access().clone(),
+            upkeep: log.upkeep(),
             progress: log.progress(),
             dropped: dropped.clone(),
             previous: None,
@@ -160,6 +162,7 @@ struct Maker {
     vm: VmHandle,
     outgoing: Arc<Outgoing>,
     access: LogAccess,
+    upkeep: Upkeep,
     progress: watch::Receiver<Progress>,
     dropped: watch::Receiver<()>,
     /// The snapshots so far, and what has changed since the last one.
@@ -192,7 +195,7 @@ impl Maker {
         loop {
             // Without announcements, the nodes make the snapshots that this host cannot make.
             if retry_at.is_none() && announced_at.is_none_or(|at| at.elapsed() >= ANNOUNCEMENT_PAUSE) {
-                announced_at = self.access.announce_snapshots().await.ok().map(|()| Instant::now());
+                announced_at = self.upkeep.announce_snapshots().await.ok().map(|()| Instant::now());
             }
             let logged = self.look_at_room(retry_at.is_some()).await;
             let left = match retry_at {

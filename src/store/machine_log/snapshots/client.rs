@@ -154,15 +154,23 @@ impl LogAccess {
 
     /// Tells the nodes that this host makes the machine's snapshots, so that they need not replay its log.
     pub async fn announce_snapshots(&self) -> Result<(), SnapshotError> {
-        self.ask_who_makes_snapshots(Some(Qualifier::HostMakesThem)).await.map(drop)
+        self.announce_to(&self.configuration().await?).await
+    }
+
+    pub(in crate::machine_log) async fn announce_to(&self, configuration: &Configuration) -> Result<(), SnapshotError> {
+        self.ask_who_makes_snapshots(configuration, Some(Qualifier::HostMakesThem)).await.map(drop)
     }
 
     /// Whether a host has [announced](Self::announce_snapshots) that lately.
     pub(in crate::machine_log) async fn host_makes_snapshots(&self) -> Result<bool, SnapshotError> {
-        self.ask_who_makes_snapshots(None).await
+        self.ask_who_makes_snapshots(&self.configuration().await?, None).await
     }
 
-    async fn ask_who_makes_snapshots(&self, qualifier: Option<Qualifier>) -> Result<bool, SnapshotError> {
+    async fn ask_who_makes_snapshots(
+        &self,
+        configuration: &Configuration,
+        qualifier: Option<Qualifier>,
+    ) -> Result<bool, SnapshotError> {
         let access = self.clone();
         let ask = move |node| {
             let (address, log) = ((access.addresses)(node), access.log);
@@ -171,7 +179,8 @@ impl LogAccess {
                 Ok(extended_answer::<Vec<SnapshotRecord>>(&mut stream).await?.1)
             }
         };
-        Ok(self.ask_all(Needed::ReadQuorum, ask).await?.iter().any(|(_, host_makes_them)| *host_makes_them))
+        let answers = self.ask_members(configuration, Needed::ReadQuorum, ask).await?;
+        Ok(answers.iter().any(|(_, host_makes_them)| *host_makes_them))
     }
 
     /// The space of those nodes that tell it in time.
@@ -311,7 +320,16 @@ impl LogAccess {
         needed: Needed,
         ask: impl Fn(NodeId) -> W,
     ) -> Result<Vec<(NodeId, T)>, SnapshotError> {
-        let configuration = self.configuration().await?;
+        self.ask_members(&self.configuration().await?, needed, ask).await
+    }
+
+    /// The same for the nodes of a given configuration.
+    async fn ask_members<T: Send + 'static, W: Future<Output = Result<T, NodeFault>> + Send + 'static>(
+        &self,
+        configuration: &Configuration,
+        needed: Needed,
+        ask: impl Fn(NodeId) -> W,
+    ) -> Result<Vec<(NodeId, T)>, SnapshotError> {
         let (begun, mut asked) = (Instant::now(), JoinSet::new());
         for Member { node, .. } in configuration.members() {
             let (node, answer) = (*node, ask(*node));
@@ -333,7 +351,7 @@ impl LogAccess {
                 None if end.is_some() => return Ok(answers),
                 None => return Err(SnapshotError::TooFew { done: answers.len(), nodes, faults }),
             }
-            if end.is_none() && needed.is_met(&configuration, |node| answers.iter().any(|(done, _)| *done == node)) {
+            if end.is_none() && needed.is_met(configuration, |node| answers.iter().any(|(done, _)| *done == node)) {
                 end = Some(Instant::now() + begun.elapsed().max(MORE_TIME));
             }
         }

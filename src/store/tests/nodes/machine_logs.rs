@@ -4,6 +4,9 @@ use std::error::Error;
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +15,8 @@ use lockstep_store::link;
 use lockstep_store::machine_log::Batch;
 use lockstep_store::machine_log::archive::{Archive, ArchiveError};
 use lockstep_store::machine_log::catalogue::CreateError;
-use lockstep_store::machine_log::client::{LogAccess, LogState, MachineLog};
+use lockstep_store::machine_log::client::{ConfigurationRegister, LogAccess, LogState, MachineLog, RegisterError};
+use lockstep_store::machine_log::configuration::Configuration;
 use lockstep_store::machine_log::repair::{RepairError, lost_nodes};
 use lockstep_store::machine_log::snapshots::{
     Refusal, Series, SnapshotError, SnapshotFile, SnapshotRecord, SnapshotRequest,
@@ -328,6 +332,31 @@ fn nobody_gets_a_damaged_copy_and_its_node_gets_a_new_one() {
     // Nobody reads this one.
     damage(&nodes[1]);
     machine.until("the node has found the damage by itself", all_are_whole);
+}
+
+/// Counts how often a log's configuration is read from the catalogue.
+struct CountedRegister(Arc<dyn ConfigurationRegister>, AtomicUsize);
+
+impl ConfigurationRegister for CountedRegister {
+    fn read(&self) -> Result<Configuration, RegisterError> {
+        self.1.fetch_add(1, SeqCst);
+        self.0.read()
+    }
+
+    fn set(&self, next: Configuration) -> Result<Configuration, RegisterError> {
+        self.0.set(next)
+    }
+}
+
+#[test]
+fn a_writer_announces_its_snapshots_without_reading_the_catalogue() {
+    let mut machine = Machine::start();
+    let register = Arc::new(CountedRegister(machine.access.register.clone(), AtomicUsize::new(0)));
+    machine.access.register = register.clone();
+    let log = machine.runtime.block_on(machine.access.recover(1)).unwrap();
+    let before = register.1.load(SeqCst);
+    machine.runtime.block_on(log.upkeep().announce_snapshots()).unwrap();
+    assert_eq!(register.1.load(SeqCst), before);
 }
 
 /// One node after the other is lost for good. The log goes on meanwhile.
