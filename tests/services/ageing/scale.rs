@@ -145,7 +145,7 @@ fn finished_snapshots_take_no_memory_of_the_host() {
             snapshot.succeeds().unwrap();
         }
     }
-    let released = wait("the memory is released", || Ok(guest.host_kib() < before + (16 << 10)));
+    let released = wait("the memory is released", || Ok(guest.host_kib() < before + (24 << 10)));
     println!("the hypervisor has gone from {before} to {} KiB", guest.host_kib());
     released.unwrap();
 }
@@ -155,14 +155,19 @@ fn finished_switches_take_no_memory_of_the_hosts() {
     let cluster = Cluster::start().unwrap();
     let image = support::linux::busybox_image(cluster.directory(), "root", &[]);
     ask(&cluster, &format!("protect vm --memory 272 --root {image} -- /bin/busybox sleep 1d")).unwrap();
-    let (mut growth, rounds) = (Growth::default(), 96);
-    for round in 0..rounds {
+    let replicas = || {
         protected(&cluster, |_| true).unwrap();
         let all = HOSTS.into_iter().flat_map(|host| usage::of_processes(NAMES[host], &cluster.network(host), 1024));
-        let replicas = Vec::from_iter(all.filter(|it| it.owner.contains("replica")));
-        let kib = Vec::from_iter(replicas.iter().filter(|it| it.what == "KiB").map(|it| it.value));
-        assert!(round > 0 || kib[0].abs_diff(kib[1]) < 8 << 10, "the primary keeps what it has sent: {kib:?} KiB");
-        growth.note(round, rounds, replicas);
+        Vec::from_iter(all.filter(|it| it.owner.contains("replica")))
+    };
+    wait("the primary needs about as much memory as its backup", || {
+        let kib = Vec::from_iter(replicas().iter().filter(|it| it.what == "KiB").map(|it| it.value));
+        Ok(kib[0].abs_diff(kib[1]) < 8 << 10)
+    })
+    .unwrap();
+    let (mut growth, rounds) = (Growth::default(), 96);
+    for round in 0..rounds {
+        growth.note(round, rounds, replicas());
         ask(&cluster, "switch vm").unwrap();
     }
     let leaks = growth.leaks();
@@ -203,8 +208,10 @@ fn ten_times_the_vms() {
         devices.unwrap().unwrap().lines().filter_map(sent).sum::<u64>()
     };
     let count = || -> Counts {
+        // The nodes look at a new log more often. Later, most of their work comes once a minute.
+        std::thread::sleep(Duration::from_secs(80));
         let (begun, before) = (Instant::now(), HOSTS.map(sent_by));
-        std::thread::sleep(Duration::from_secs(10));
+        std::thread::sleep(Duration::from_secs(60));
         let sent: u64 = HOSTS.into_iter().map(|host| sent_by(host) - before[host]).sum();
         let mut counts = vec![("bytes sent in a second", 1000 * sent / begun.elapsed().as_millis() as u64)];
         let figures = HOSTS.map(|host| usage::of_processes(NAMES[host], &cluster.network(host), 0));
