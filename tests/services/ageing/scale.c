@@ -1,5 +1,5 @@
 // The guest of scale.rs. `files COUNT` and `names COUNT` work on /data, and `dirty` keeps writing to its
-// memory. Then it echoes bytes at port 7000.
+// memory, and adds page tables for each client. Then it echoes bytes at port 7000.
 
 #define _GNU_SOURCE
 #include <assert.h>
@@ -10,6 +10,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/epoll.h>
+#include <sys/mman.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -53,6 +54,12 @@ static void dirty(void) {
     for (unsigned i = 0;; i++) pages[i % 16384][0] = 1;
 }
 
+static void add_page_tables(void) {
+    char *sparse = mmap(0, 1 << 30, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+    assert(sparse != MAP_FAILED);
+    for (int at = 0; at < 1 << 30; at += 2 << 20) sparse[at] = 1;
+}
+
 int main(int count, char **words) {
     if (count == 2 && !fork()) dirty();
     if (count == 3) {
@@ -68,6 +75,7 @@ int main(int count, char **words) {
     for (char byte; epoll_wait(poller, &event, 1, -1) == 1;) {
         if (event.data.fd == listener) {
             event.data.fd = accept(listener, 0, 0);
+            if (count == 2) add_page_tables();
             assert(!epoll_ctl(poller, EPOLL_CTL_ADD, event.data.fd, &event));
         } else if (read(event.data.fd, &byte, 1) != 1 || write(event.data.fd, &byte, 1) != 1) {
             close(event.data.fd);

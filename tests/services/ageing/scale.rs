@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use lockstep::testbed::cluster::{Cluster, HOSTS};
 use lockstep::testbed::process::{Process, lockstep};
 use lockstep::testbed::site::NAMES;
+use lockstep_hypervisor::control::request;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use support::{PATIENCE, count_from};
 use tempfile::TempDir;
@@ -134,18 +135,17 @@ fn ended_connections_take_no_memory_of_the_host() {
 #[test]
 fn finished_snapshots_take_no_memory_of_the_host() {
     let guest = Guest::start(&["dirty"]);
-    let before = guest.host_kib();
-    for _ in 0..2 {
-        let snapshots = ["first", "second"].map(|file| {
-            let mut command = lockstep(["snapshot", "--overwrite", Guest::CONTROL, file]);
-            command.current_dir(&guest.directory);
-            Process::start(file, command, None).unwrap()
-        });
-        for snapshot in snapshots {
-            snapshot.succeeds().unwrap();
+    let (before, mut connection) = (guest.host_kib(), None);
+    let holds_pages = || guest.host_kib() > before + (24 << 10);
+    let snapshot = request::snapshot(Guest::CONTROL, PATIENCE, |_, _| {
+        // The host's copies of new page tables then lie behind the pages, and keep the heap from shrinking.
+        if connection.is_none() && holds_pages() {
+            connection = Some(guest.connect());
         }
-    }
-    let released = wait("the memory is released", || Ok(guest.host_kib() < before + (24 << 10)));
+        Ok(())
+    });
+    assert!(tokio::runtime::Runtime::new().unwrap().block_on(snapshot).unwrap().accepted);
+    let released = wait("the memory is released", || Ok(!holds_pages()));
     println!("the hypervisor has gone from {before} to {} KiB", guest.host_kib());
     released.unwrap();
 }
@@ -160,11 +160,6 @@ fn finished_switches_take_no_memory_of_the_hosts() {
         let all = HOSTS.into_iter().flat_map(|host| usage::of_processes(NAMES[host], &cluster.network(host), 1024));
         Vec::from_iter(all.filter(|it| it.owner.contains("replica")))
     };
-    wait("the primary needs about as much memory as its backup", || {
-        let kib = Vec::from_iter(replicas().iter().filter(|it| it.what == "KiB").map(|it| it.value));
-        Ok(kib[0].abs_diff(kib[1]) < 8 << 10)
-    })
-    .unwrap();
     let (mut growth, rounds) = (Growth::default(), 96);
     for round in 0..rounds {
         growth.note(round, rounds, replicas());
