@@ -391,7 +391,7 @@ impl HostEvents {
         state.expected_end.or(is_due.then_some(EndRequest::Orderly))
     }
 
-    /// The processor time of the vCPU thread and its guest, in nanoseconds.
+    /// The processor time of the vCPU thread and its guest since the first request for events, in nanoseconds.
     #[doc(hidden)]
     pub fn used_ns(&self) -> Option<u64> {
         self.guest_thread.get()?.used_ns()

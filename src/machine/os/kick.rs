@@ -25,6 +25,8 @@ pub fn install_handler() -> nix::Result<()> {
 pub(super) struct GuestThread {
     thread: Pid,
     clock: ClockId,
+    /// The processor time that it had used before, for example in a replay.
+    earlier_ns: u64,
 }
 
 impl GuestThread {
@@ -33,13 +35,14 @@ impl GuestThread {
         let mut clock = 0;
         // SAFETY: writes one number. It cannot fail for a thread that exists.
         unsafe { libc::pthread_getcpuclockid(libc::pthread_self(), &mut clock) };
-        GuestThread { thread: gettid(), clock: ClockId::from_raw(clock) }
+        let thread = GuestThread { thread: gettid(), clock: ClockId::from_raw(clock), earlier_ns: 0 };
+        GuestThread { earlier_ns: thread.used_ns().unwrap_or(0), ..thread }
     }
 
-    /// The processor time that it and its guest's processes have used, in nanoseconds.
+    /// The processor time that it and its guest's processes have used since [`current`](Self::current), in nanoseconds.
     pub fn used_ns(self) -> Option<u64> {
         let own = std::time::Duration::from(self.clock.now().ok()?);
-        Some(own.as_nanos() as u64 + process::used_ns(Some(self.thread)))
+        Some((own.as_nanos() as u64 + process::used_ns(Some(self.thread))).saturating_sub(self.earlier_ns))
     }
 
     /// Interrupts its guest, if that runs at this moment.

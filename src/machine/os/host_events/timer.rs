@@ -26,8 +26,10 @@ const LOOK_EVERY_NS: u64 = 10_000_000;
 const KICK_EVERY_NS: u64 = 1_000_000;
 /// How often it checks whether the machine still exists.
 const LONGEST_REST_NS: u64 = 500_000_000;
-/// The time between two ticks of a waiting guest that uses the alarm. Digests are taken at ticks.
+/// The time between two ticks of a waiting or starved guest that uses the alarm. Digests are taken at ticks.
 const DOZE_NS: u64 = 100_000_000;
+/// A guest is starved until it has used this part of a period in processor time since its last periodic tick.
+const STARVED_DIVISOR: u64 = 4;
 /// The least time between two alarms, so that no guest keeps a real-time thread busy.
 const ALARM_GAP_NS: u64 = 50_000;
 
@@ -134,6 +136,8 @@ struct Ticks {
     next_ns: u64,
     last_ns: u64,
     dozed: bool,
+    /// The guest's processor time at the last periodic tick.
+    used_ns: u64,
     /// The alarm that has gone off last, on the guest's clock.
     rung_ns: u64,
     /// The host time of that.
@@ -156,6 +160,21 @@ impl Ticks {
             _ if state.dozes => self.last_ns + DOZE_NS,
             _ => self.next_ns,
         }
+    }
+
+    /// Whether the periodic tick that is due must be left out, for a guest with an alarm that has used `used_ns`.
+    ///
+    /// On a busy host, an idle guest may still be handling one tick when the next is due. It would never doze again,
+    /// and its ticks would add to the load that starves it.
+    fn skips(&mut self, used_ns: u64, now: u64) -> bool {
+        let is_starved = used_ns.abs_diff(self.used_ns) < self.period_ns / STARVED_DIVISOR;
+        let skips = is_starved && now < self.last_ns + DOZE_NS;
+        if skips {
+            self.next_ns = now + self.period_ns;
+        } else {
+            self.used_ns = used_ns;
+        }
+        skips
     }
 
     /// The time of an alarm, when the guest's clock shows `clock_ns`.
@@ -192,6 +211,8 @@ pub(super) fn run(events: &Weak<HostEvents>) {
         if tick_at <= now {
             if let Some(alarm_ns) = alarm_ns.filter(|_| alarm_at <= now) {
                 (ticks.rung_ns, ticks.rung_at_ns) = (alarm_ns, now);
+            } else if alarm_ns.is_some() && events.used_ns().is_some_and(|used_ns| ticks.skips(used_ns, now)) {
+                continue;
             }
             ticks.ticked(now);
             state.dozes = false;
@@ -203,5 +224,52 @@ pub(super) fn run(events: &Weak<HostEvents>) {
         let rest_ns = (wakes_at - now).min(LONGEST_REST_NS);
         events.timing.wakes_at_ns.store(clock_ns.saturating_add(rest_ns), SeqCst);
         drop(events.reprogrammed.wait_timeout(state, Duration::from_nanos(rest_ns)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machine::memory;
+    use crate::machine::safepoint::Safepoints;
+    use lockstep_abi::safepoint::ALARM_NS;
+    use vm_memory::{Bytes, GuestAddress};
+
+    const PERIOD_NS: u64 = 10_000_000;
+
+    /// The periodic ticks in a second of a guest that is never idle, and gets this share of a processor.
+    fn ticks_in_a_second(percent: u64) -> usize {
+        let mut ticks = Ticks { period_ns: PERIOD_NS, ..Ticks::default() };
+        let gets_tick = |now: &u64| {
+            let skips = ticks.skips(now * percent / 100, *now);
+            if !skips {
+                ticks.ticked(*now);
+            }
+            !skips
+        };
+        (1..=100).map(|period| period * PERIOD_NS).filter(gets_tick).count()
+    }
+
+    #[test]
+    fn a_guest_gets_fewer_ticks_the_less_it_can_compute() {
+        assert_eq!([100, 25, 20, 5, 1, 0].map(ticks_in_a_second), [100, 100, 50, 20, 10, 10]);
+    }
+
+    #[test]
+    fn a_starved_guest_with_an_alarm_gets_the_ticks_of_an_idle_one() {
+        const PAGE: u64 = 4096;
+        let memory = memory::map(memory::MIN).unwrap();
+        let safepoints = Safepoints::new(memory.clone());
+        assert!(safepoints.set_page(PAGE, 0));
+        memory.write_obj(u64::MAX, GuestAddress(PAGE + ALARM_NS)).unwrap();
+        let events = HostEvents::new(safepoints, 0, 0);
+        let mut ticks = 0;
+        while ticks < 5 {
+            ticks += u64::from(events.take_due(PERIOD_NS).tick);
+            std::thread::sleep(Duration::from_nanos(PERIOD_NS));
+        }
+        let earned = events.now_ns() / DOZE_NS + events.used_ns().unwrap() / (PERIOD_NS / STARVED_DIVISOR);
+        assert!(ticks <= earned, "{ticks} ticks instead of {earned}");
+        events.end();
     }
 }
