@@ -506,6 +506,7 @@ impl RoleDriver for Driver<'_> {
     fn refresh(&mut self) -> Result<(), PairError> {
         // Without a backup, nothing else takes entries that nobody awaits. The machine log needs them, too.
         self.on_logged()?;
+        self.end_rest_if_running();
         self.host.backends.disk.iter().for_each(|disk| disk.remind());
         self.host.machine_log.iter_mut().for_each(HostLog::send_if_due);
         self.pace();

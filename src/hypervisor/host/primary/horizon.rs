@@ -1,9 +1,11 @@
 //! Horizons: how far the backup may run while nothing awaits the log. A timer says when the next one is due, and rests
-//! while the guest is idle.
+//! while the guest is idle or starved. This thread has real-time priority, so on a busy host its wake-ups would take
+//! the processor from the very guests that it waits for.
 
 use std::future::poll_fn;
 use std::pin::Pin;
 
+use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_replication::common::Replica;
 use lockstep_replication::input::Input;
 use lockstep_replication::phase::Phase;
@@ -13,6 +15,10 @@ use super::Driver;
 use crate::host::guest::Recording;
 use crate::host::{HORIZON_EVERY, PairError};
 
+/// A guest that has computed for a while counts as starved when it has made no progress for so many horizons. A shorter
+/// wait for a processor is common, and a rest would add to the backup's lag.
+const MAX_CREDIT: u8 = 4;
+
 /// Two timers that take turns, so that one of them is always set. If a timer is set that ends before all others, tokio
 /// interrupts its own wait, and each horizon would cost two more system calls.
 pub(super) struct HorizonTimer {
@@ -20,12 +26,14 @@ pub(super) struct HorizonTimer {
     timers: Option<[Pin<Box<Sleep>>; 2]>,
     /// When the backup got entries last.
     sent_at: Instant,
+    /// The horizons that may find no progress before the guest counts as starved. Each one with progress earns one.
+    credit: u8,
 }
 
 impl HorizonTimer {
     /// The first horizon is due after the usual time.
     pub fn new() -> Self {
-        HorizonTimer { timers: None, sent_at: Instant::now() }
+        HorizonTimer { timers: None, sent_at: Instant::now(), credit: 0 }
     }
 
     /// Waits until a horizon is due. Cancelling the wait loses nothing.
@@ -59,6 +67,12 @@ impl HorizonTimer {
         }
     }
 
+    /// Notes whether the guest has passed the last horizon. Returns whether it is starved.
+    fn note_progress(&mut self, has_advanced: bool) -> bool {
+        self.credit = if has_advanced { MAX_CREDIT.min(self.credit + 1) } else { self.credit.saturating_sub(1) };
+        self.credit == 0
+    }
+
     /// Whether the backup got no entries for a while.
     pub fn was_quiet(&self) -> bool {
         self.sent_at.elapsed() > 2 * HORIZON_EVERY
@@ -79,7 +93,7 @@ impl Driver<'_> {
         // A guest that only answers now and then mostly waits again by now. A busy one would wake this thread more
         // often if it rested.
         if was_quiet {
-            self.rest_if_idle();
+            self.rest_if_idle(false);
             // Entries from before the rest wake nobody.
             self.on_logged()?;
         }
@@ -87,15 +101,33 @@ impl Driver<'_> {
     }
 
     /// An idle guest runs on only after an entry, and needs no horizon until then. An entry that comes meanwhile ends
-    /// the rest.
-    fn rest_if_idle(&mut self) {
+    /// the rest. A starved guest logs a tick soon after it runs again.
+    fn rest_if_idle(&mut self, is_starved: bool) {
         let Recording { events, outgoing } = &self.role.recording;
         outgoing.set_resting(true);
-        if events.is_idle() {
+        if is_starved || events.is_idle() {
             self.role.horizon_timer.stop();
+            self.role.horizon_timer.credit = 0;
         } else {
             outgoing.set_resting(false);
         }
+    }
+
+    /// Ends the rest of a starved guest that runs again. Without a timer, it may log nothing that would.
+    pub(super) fn end_rest_if_running(&self) {
+        let Recording { events, outgoing } = &self.role.recording;
+        if self.has_follower() && !events.is_idle() && self.has_advanced() {
+            outgoing.end_rest();
+        }
+    }
+
+    fn passed(&self) -> Option<ExecutionPoint> {
+        self.host.guest.as_ref()?.safepoints.passed()
+    }
+
+    /// Whether a new horizon would differ from the last one.
+    fn has_advanced(&self) -> bool {
+        self.passed().is_some_and(|at| self.role.horizon < at)
     }
 
     /// The timer has fired.
@@ -104,11 +136,13 @@ impl Driver<'_> {
         if self.role.recording.outgoing.gathers_on() {
             return Ok(());
         }
+        let has_advanced = self.has_advanced();
+        let is_starved = self.role.horizon_timer.note_progress(has_advanced);
         if self.role.recording.outgoing.next() == self.protocol.common().entries {
-            self.rest_if_idle();
+            self.rest_if_idle(is_starved);
         }
         // Read the execution point before the length of the log: then every entry up to this point counts.
-        let passed = self.host.guest.as_ref().and_then(|guest| guest.safepoints.passed());
+        let passed = self.passed();
         let logged = self.role.recording.outgoing.next();
         self.host.send_together(true);
         // This also sends entries that were waiting for more, for example of a guest that has gone to sleep.
