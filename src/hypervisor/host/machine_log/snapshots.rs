@@ -184,9 +184,10 @@ struct Taken {
 }
 
 impl Maker {
-    /// How long the guest has computed on this host.
+    /// How long the guest has computed on this host. A wait for a processor is no work: a restore does not repeat it,
+    /// and snapshots would add to the load of a busy host.
     fn work(&self) -> Duration {
-        Duration::from_nanos(self.vm.events.now_ns().saturating_sub(self.vm.events.idle_ns()))
+        Duration::from_nanos(self.vm.events.used_ns().unwrap_or(0))
     }
 
     async fn run(&mut self, Schedule { first, after, is_urgent }: Schedule) -> Infallible {
