@@ -35,6 +35,10 @@ impl Primary {
             self.pace.frames = self.pace.frames.saturating_add(1);
             if is_awaited || self.pace.frames >= BUSY_FRAMES {
                 self.pace.busy_for = BUSY_HEARTBEATS;
+            } else if self.flow.slow_down_per_mille() > 0 {
+                // A slowed guest causes few frames, and only a sample ends its slow-down. More than one for each frame
+                // would take the processor from a backup that lags because its host is busy.
+                self.pace.busy_for = self.pace.busy_for.max(1);
             }
         }
     }
@@ -43,8 +47,7 @@ impl Primary {
     pub(super) fn set_pace(&mut self) {
         let replays = self.state == State::Protected && self.common.settings.method == Method::Replay;
         let is_settled = self.lease.has_begun() && self.switch == Switch::No && !self.common.ended;
-        let awaits_backup = self.flow.is_stalled() || self.flow.slow_down_per_mille() > 0;
-        let is_idle = replays && is_settled && !awaits_backup && self.pace.busy_for == 0;
+        let is_idle = replays && is_settled && !self.flow.is_stalled() && self.pace.busy_for == 0;
         self.common.link.set_slack(if is_idle { self.common.settings.idle_slack_ns() } else { 0 });
     }
 }

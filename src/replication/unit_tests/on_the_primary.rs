@@ -61,23 +61,42 @@ fn an_output_leaves_when_the_backup_has_acknowledged_its_entry() {
     assert_eq!((primary.acked(), primary.common().executed, primary.lag_ns(), primary.unacked_bytes()), (4, 4, 0, 0));
 }
 
-#[test]
-fn heartbeats_are_rare_while_the_guest_is_idle_and_the_time_out_is_long() {
+fn protected_with_long_timeout() -> Primary {
     let mut primary = Primary::new(identity(1, "alpha"), Settings { timeout_ns: 1000 * MS, ..Settings::default() });
     let [hello, welcome] = [message_hello(Role::Backup, 0), of(1, Message::Welcome)].map(Input::Received);
     let [empty, won] = [Answer::Holds(None), Answer::Won].map(Input::Arbiter);
     for input in [Input::Start, Input::Connected, hello, empty, won, welcome] {
         on(&mut primary, 0, input);
     }
-    let beat = |primary: &mut Primary| {
-        let at_ms = primary.next_deadline().unwrap() / MS;
-        assert_eq!(on(primary, at_ms, Input::Tick { guest_clock_ns: 0 }), [heartbeat(1, at_ms)]);
-        at_ms
-    };
+    primary
+}
+
+/// Waits for the next heartbeat, and returns its time.
+fn beat(primary: &mut Primary) -> u64 {
+    let at_ms = primary.next_deadline().unwrap() / MS;
+    assert_eq!(on(primary, at_ms, Input::Tick { guest_clock_ns: 0 }), [heartbeat(1, at_ms)]);
+    at_ms
+}
+
+#[test]
+fn heartbeats_are_rare_while_the_guest_is_idle_and_the_time_out_is_long() {
+    let mut primary = protected_with_long_timeout();
     assert_eq!([(); 2].map(|()| beat(&mut primary)), [200, 400]);
     append(&mut primary, 401, 1, 10);
     assert_eq!([(); 3].map(|()| beat(&mut primary)), [420, 440, 460], "an output is a sign of work");
     assert_eq!(beat(&mut primary), 660);
+}
+
+#[test]
+fn a_lagging_backup_gets_at_most_one_more_heartbeat_for_each_frame() {
+    let mut primary = protected_with_long_timeout();
+    let tick = || Input::Appended { entries: 1, log: bulk(10), is_awaited: false };
+    assert_eq!(beat(&mut primary), 200);
+    on(&mut primary, 201, tick());
+    assert!(on(&mut primary, 210, ack(1, 0, 0)).contains(&primary::Action::SlowDown { per_mille: 100 }));
+    assert_eq!(beat(&mut primary), 400);
+    on(&mut primary, 401, tick());
+    assert_eq!([(); 2].map(|()| beat(&mut primary)), [420, 620]);
 }
 
 #[test]

@@ -218,9 +218,7 @@ fn ten_times_the_vms() {
     let (empty, mut running) = (count(), 0);
     assert_linear("VMs", 2, |wanted| {
         for vm in std::mem::replace(&mut running, wanted)..wanted {
-            // Heartbeats have real-time priority. At the usual rate, those of 40 replicas starve the agents on two cores.
-            let options = "--memory 272 --heartbeat 500 --timeout 30000";
-            let protect = format!("protect vm-{vm} {options} --root {image} -- /bin/busybox sleep 1d");
+            let protect = format!("protect vm-{vm} --memory 272 --root {image} -- /bin/busybox sleep 1d");
             cluster.lockstep(0, protect.split(' ')).and_then(Process::succeeds).unwrap();
         }
         protected(&cluster, |_| true).unwrap();
