@@ -46,6 +46,10 @@ pub(super) async fn stop_guest(name: &str, managed: &Managed, grace: Duration) -
                     managed.renewed().await?;
                     // Otherwise it has ended by itself, or another host has taken over.
                     if managed.vm(&*managed.view()?, name)?.runner().map(|runner| runner.generation) == runs {
+                        // In release 0.6, the disk request of a hung guest stays in flight for ever.
+                        if before.runner().is_some_and(|runner| runner.program.starts_with("0.6.")) {
+                            warn_of_remaining(name, managed);
+                        }
                         return Err(error);
                     }
                     continue;
@@ -79,7 +83,9 @@ pub(super) async fn stop_guest(name: &str, managed: &Managed, grace: Duration) -
 /// A replica of release 0.6 cannot end a hung guest, and agents never kill one that may run its VM.
 fn warn_of_remaining(name: &str, managed: &Managed) {
     let Ok(view) = managed.view() else { return };
-    for replica in view.vms.get(name).into_iter().flat_map(|vm| &vm.sides) {
+    let Some(vm) = view.vms.get(name) else { return };
+    // Its backup may be upgraded already, and can then take over and end the guest with its writes.
+    for replica in vm.sides.iter().filter(|&replica| vm.runner().is_none_or(|runner| runner == replica)) {
         let (pid, host) = (replica.process.pid, &replica.host);
         note!("`{name}` still has process {pid} on {host}. If its guest hangs, kill that and repeat this command");
     }
