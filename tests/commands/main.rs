@@ -21,6 +21,7 @@ mod guides;
 mod health;
 mod home;
 mod hosts;
+mod hung_kernel;
 mod kernel_layers;
 mod layers;
 mod limits;
