@@ -186,7 +186,7 @@ fn prune(arbiter: Option<ArbiterUri>, is_dry_run: bool) -> anyhow::Result<()> {
     if !removed.is_empty() {
         note!(
             "warning: lockstep cannot know your own recordings, snapshots and archives. If one needs a removed image, \
-             pull it again by the name below"
+             pull it again by the name below, or build it again"
         );
     }
     let (remove, free) = if is_dry_run { ("would remove", "would free") } else { ("removed", "freed") };
