@@ -90,6 +90,20 @@ groups:
         annotations:
           summary: "The volume {{ $labels.volume }} is nearly full, or will be within 6 hours. See `lockstep volume resize`."
 
+      - alert: LockstepVolumeInodesWillRunOut
+        expr: >-
+          min without (instance) (
+            predict_linear(lockstep_vm_volume_free_inodes[1h], 6 * 3600) < 0
+            and lockstep_vm_volume_free_inodes / lockstep_vm_volume_inodes < 0.4
+            or lockstep_vm_volume_free_inodes / lockstep_vm_volume_inodes < 0.05
+          )
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            The volume {{ $labels.volume }} is nearly out of inodes, or will be within 6 hours. Delete files, or see
+            `lockstep volume resize`.
+
       # Programs grow while they warm up, so only the trend of the files counts.
       - alert: LockstepMemoryWillFill
         expr: >-

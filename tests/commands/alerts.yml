@@ -138,6 +138,21 @@ tests:
 
   - interval: 1m
     input_series:
+      - { series: 'lockstep_vm_volume_free_inodes{instance="a",vm="db",volume="data"}', values: 900-5x130 }
+      - { series: 'lockstep_vm_volume_inodes{instance="a",vm="db",volume="data"}', values: 1000x130 }
+    alert_rule_test:
+      - { alertname: LockstepVolumeInodesWillRunOut, eval_time: 60m }
+      - alertname: LockstepVolumeInodesWillRunOut
+        eval_time: 112m
+        exp_alerts:
+          - exp_labels: { severity: warning, vm: db, volume: data }
+            exp_annotations:
+              summary: >-
+                The volume data is nearly out of inodes, or will be within 6 hours. Delete files, or see
+                `lockstep volume resize`.
+
+  - interval: 1m
+    input_series:
       - { series: 'lockstep_vm_safe_mode{instance="a",vm="db",cause="why",remedy="how"}', values: 1x20 }
     alert_rule_test:
       - { alertname: LockstepVmInSafeMode, eval_time: 5m }

@@ -1,5 +1,7 @@
-//! Tests that the status, the metrics and the out-of-memory kill name the files that fill a guest's memory.
+//! Tests that the status, the metrics and the out-of-memory kill name the files that fill a guest's memory, and a volume
+//! that is short of inodes.
 
+use lockstep::testbed::process::{self, Process};
 use support::linux::busybox_image;
 use support::recording::process::{lockstep, start, text};
 use support::{eventually, web};
@@ -39,5 +41,32 @@ fn the_largest_files_are_named_before_and_when_memory_runs_out() {
     vm.hears("the cause of the kill", |line| line.contains(named).then_some(())).unwrap();
 
     assert!(exec(": >/tmp/app.log").status.success());
+    eventually("the notice ends", || Some(status()).filter(|it| it.contains("back end") && !it.contains("notice")));
+}
+
+#[test]
+fn a_volume_with_many_small_files_is_named_before_its_inodes_run_out() {
+    let directory = tempfile::tempdir().unwrap();
+    let image = busybox_image(directory.path(), "root", &[]);
+    let options = "run --detached --name app --http 127.0.0.1:0 -m 272 -v data:/data:size=16M --root";
+    let mut command = process::lockstep(options.split(' ').chain([&image, "--", "/bin/busybox", "sleep", "1000"]));
+    command.env("XDG_DATA_HOME", directory.path());
+    let vm = Process::start("guest", command, None).unwrap();
+    let address = vm.control().unwrap();
+    let status = || String::from_utf8(lockstep(&["status", &address]).stdout).unwrap();
+    let exec = |script| lockstep(&["exec", &address, "--", "/bin/sh", "-c", script]);
+    let filled = exec("cd /data && busybox touch $(busybox seq 7500) && busybox stat -f -c '%c %d' .");
+    let said = String::from_utf8(filled.stdout).unwrap();
+    let (total, free) = said.trim().split_once(' ').expect("the inodes");
+    let notice = format!("its volume `data` has inodes for only {free} more files");
+    eventually("the notice", || status().contains(&notice).then_some(()));
+
+    let site = web::site(&vm);
+    for (name, count) in [("inodes", total), ("free_inodes", free)] {
+        let metric = format!(r#"lockstep_vm_volume_{name}{{vm="app",volume="data"}} {count}"#);
+        eventually(&metric, || web::get(&site, "/metrics").contains(&metric).then_some(()));
+    }
+
+    assert!(exec("busybox rm /data/1*").status.success());
     eventually("the notice ends", || Some(status()).filter(|it| it.contains("back end") && !it.contains("notice")));
 }

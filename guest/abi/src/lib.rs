@@ -312,6 +312,15 @@ pub mod volumes {
     pub const AVAILABLE: usize = 16;
     /// Offset of a byte that is not 0 if the last write that failed found the host's storage full. Writes do not change it.
     pub const IS_FULL: usize = 24;
+    /// Offset of the number of inodes (u64), which the guest writes like [`USED`]. Hosts of release 0.6 do not keep it.
+    #[doc(hidden)]
+    pub const INODES: usize = 32;
+    /// Offset of the number of free inodes (u64), likewise.
+    #[doc(hidden)]
+    pub const FREE_INODES: usize = 40;
+    /// The offsets of all that the guest writes.
+    #[doc(hidden)]
+    pub const USAGE: [usize; 4] = [USED, AVAILABLE, INODES, FREE_INODES];
 }
 
 /// A report: a message of the guest's kernel to the operator of the machine, separate from the console output of
@@ -397,7 +406,7 @@ pub mod safepoint {
     pub const TIME_READ: u64 = 8;
     /// Offset of a time of the clock (u64) at which the guest wants an extra tick; all ones: none. The guest only writes
     /// it, again after each tick, and the host reads it at exits and ticks. Unless it is 0, the guest gets its periodic
-    /// ticks only ten times a second while it waits.
+    /// ticks only ten times a second while it waits, or gets hardly any processor time.
     pub const ALARM_NS: u64 = 16;
     /// See [`SHOWN`]: the begin and the end of system calls.
     pub const CALLS: u64 = 1;

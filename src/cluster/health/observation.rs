@@ -11,7 +11,7 @@ use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::address::AddressFault;
 use lockstep_hypervisor::status::details::{Description, Details, PairStatus, SafeModeCause, SnapshotStatus};
 use lockstep_hypervisor::status::services::ServiceStatus;
-use lockstep_hypervisor::status::space::GuestMemory;
+use lockstep_hypervisor::status::space::{GuestMemory, VolumeInodes};
 use lockstep_store::catalogue::{Catalogue, CatalogueError, Known, VolumeRecord};
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::link;
@@ -60,6 +60,8 @@ pub struct Observation {
     pub(super) snapshots: BTreeMap<String, SnapshotStatus>,
     /// The memory of guests, by VM.
     pub(super) memories: BTreeMap<String, GuestMemory>,
+    /// The inodes of their volumes, by VM.
+    pub(super) inodes: BTreeMap<String, VolumeInodes>,
     /// What the hosts that run VMs say of their guests, by VM.
     pub(super) descriptions: BTreeMap<String, Description>,
     /// The services of shared VMs, by VM.
@@ -133,6 +135,7 @@ impl Observation {
                 .collect(),
             snapshots: details.iter().filter_map(|(vm, it)| Some((vm.clone(), it.snapshots.clone()?))).collect(),
             memories: details.iter().filter_map(|(vm, it)| Some((vm.clone(), it.guest_memory.clone()?))).collect(),
+            inodes: details.iter().map(|(vm, it)| (vm.clone(), it.volume_inodes.clone())).collect(),
             descriptions: details.iter().map(|(vm, it)| (vm.clone(), description(it))).collect(),
             pairs: details.into_iter().map(|(vm, it)| (vm, it.pair)).collect(),
             ..Observation::default()

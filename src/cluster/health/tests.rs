@@ -368,6 +368,16 @@ fn memory_and_volumes_get_a_notice_before_they_run_out() {
 }
 
 #[test]
+fn a_volume_gets_a_notice_before_its_inodes_run_out() {
+    use lockstep_hypervisor::status::space::Inodes;
+    let with_free = |free| {
+        after(|seen| seen.inodes.extend([("db".into(), [("data".into(), Inodes { total: 1000, free })].into())]))
+    };
+    assert_eq!(with_free(100).findings, []);
+    says(&with_free(99), Severity::Notice, "`data` has inodes for only 99 more files");
+}
+
+#[test]
 fn a_vm_whose_writes_do_not_complete_is_stalled_and_no_loss_is_called_survived() {
     let stalled = |text, fault: fn(&mut Observation)| {
         let health = after(fault);

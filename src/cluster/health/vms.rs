@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use lockstep_hypervisor::status::services::ServiceStatus;
-use lockstep_hypervisor::status::space::{GuestMemory, Shortage};
+use lockstep_hypervisor::status::space::{GuestMemory, Shortage, VolumeInodes};
 use lockstep_hypervisor::status::{GuestState, Health, Role, Status};
 use lockstep_replication::ReleaseOn;
 use lockstep_replication::phase::Phase;
@@ -85,6 +85,9 @@ pub struct VmHealth {
     /// Its guest's memory, if that was observed.
     #[doc(hidden)]
     pub memory: Option<GuestMemory>,
+    /// The inodes of its volumes, as far as they were observed.
+    #[doc(hidden)]
+    pub inodes: VolumeInodes,
 }
 
 /// Adds the dependencies and the findings of all VMs. Those of their volumes and logs must be there.
@@ -221,7 +224,8 @@ impl Case<'_> {
 
     /// What is about to run out. A volume that is full already is an outage instead.
     fn shortages(&self, runner: &Replica) -> impl Iterator<Item = Shortage> {
-        let all = self.status(runner).map(|status| Shortage::all(status, self.seen.memories.get(self.name)));
+        let (memory, inodes) = (self.seen.memories.get(self.name), self.seen.inodes.get(self.name));
+        let all = self.status(runner).map(|status| Shortage::all(status, memory, inodes));
         all.into_iter().flatten().filter(|it| !matches!(it, Shortage::Volume { available_bytes: 0, .. }))
     }
 
@@ -323,6 +327,7 @@ impl Case<'_> {
         };
         let services = services::are_up(self.vm, &self.seen.figures, self.services());
         let memory = self.seen.memories.get(self.name).cloned();
-        VmHealth { state, is_stopped: runner.is_none() && self.is_stopped(), if_lost, services, memory }
+        let inodes = self.seen.inodes.get(self.name).cloned().unwrap_or_default();
+        VmHealth { state, is_stopped: runner.is_none() && self.is_stopped(), if_lost, services, memory, inodes }
     }
 }

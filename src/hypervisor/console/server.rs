@@ -369,6 +369,7 @@ fn answer_status(shared: &Shared, out: &mut Vec<u8>) {
         details: Details,
     }
     let status = Status { console: shared.console.console_status(), ..shared.control.status() };
+    let runs_guest = matches!(status.role, Role::Primary | Role::Unprotected);
     let details = Details {
         backend: Some(Backend::current().name().into()),
         kernel: shared.console.kernel(),
@@ -378,10 +379,8 @@ fn answer_status(shared: &Shared, out: &mut Vec<u8>) {
         has_lost_writes: shared.control.has_lost_writes(),
         address: shared.control.address(),
         address_fault: shared.control.address_fault(),
-        guest_memory: shared
-            .console
-            .guest_memory()
-            .filter(|_| matches!(status.role, Role::Primary | Role::Unprotected)),
+        guest_memory: shared.console.guest_memory().filter(|_| runs_guest),
+        volume_inodes: if runs_guest { shared.control.volume_inodes() } else { Default::default() },
         pair: shared.control.pair_status(),
         description: shared.control.description(),
         services: if status.role == Role::Backup {

@@ -13,6 +13,7 @@ use crate::console_port::wire::{Answer, Command, Reader};
 use crate::status::Status;
 use crate::status::address::AddressFault;
 use crate::status::details::{Description, PairStatus, SafeModeCause, SnapshotStatus};
+use crate::status::space::VolumeInodes;
 
 /// Answers requests about the machine. Its methods run on the server's thread and must not block.
 pub trait ControlHandler: Send + Sync {
@@ -49,6 +50,12 @@ pub trait ControlHandler: Send + Sync {
     #[doc(hidden)]
     fn address_fault(&self) -> Option<AddressFault> {
         None
+    }
+
+    /// What the guest has last told this host of its inodes.
+    #[doc(hidden)]
+    fn volume_inodes(&self) -> VolumeInodes {
+        VolumeInodes::new()
     }
 
     /// What lists show of the guest.

@@ -12,6 +12,7 @@ use lockstep_store::nbd::remote::{Remote, Unreachable};
 
 use super::medium::{Medium, Place};
 use super::prefix;
+use crate::status::space::VolumeInodes;
 use crate::status::{VolumeStatus, VolumeUsage};
 
 /// The largest block size that a medium may require, bytes.
@@ -128,6 +129,11 @@ impl Image {
     /// See [`Medium::usage`].
     pub fn usage(&self) -> Vec<VolumeUsage> {
         self.medium.usage()
+    }
+
+    /// See [`Medium::inodes`].
+    pub(super) fn inodes(&self) -> VolumeInodes {
+        self.medium.inodes()
     }
 
     /// The export that the image is, if it is one.

@@ -16,6 +16,7 @@ use nix::fcntl::{FallocateFlags, fallocate};
 use nix::libc;
 use nix::unistd::{Whence, lseek};
 
+use crate::status::space::VolumeInodes;
 use crate::status::{VolumeStatus, VolumeUsage};
 
 /// Where a write goes.
@@ -104,6 +105,12 @@ pub trait Medium: Send + Sync {
     /// The named volumes that this medium consists of.
     fn usage(&self) -> Vec<VolumeUsage> {
         Vec::new()
+    }
+
+    /// Their inodes.
+    #[doc(hidden)]
+    fn inodes(&self) -> VolumeInodes {
+        VolumeInodes::new()
     }
 
     /// The export that this medium is, if it is one.

@@ -35,6 +35,7 @@ use super::spec::{DiskSpec, Mode};
 use super::{DiskError, Mismatch};
 use crate::execution::{Disk, DiskReplayError};
 use crate::status::DiskStatus;
+use crate::status::space::VolumeInodes;
 
 /// Called on any thread when requests have ended.
 pub type Waker = Box<dyn Fn() + Send + Sync>;
@@ -295,6 +296,11 @@ impl DiskPort {
     /// Whether a request has failed for lack of room since the last flush.
     pub(crate) fn is_full(&self) -> bool {
         self.shared.state().is_full
+    }
+
+    /// What the guest has last told this host of its inodes.
+    pub(crate) fn inodes(&self) -> VolumeInodes {
+        self.shared.image.inodes()
     }
 
     /// The current counters.

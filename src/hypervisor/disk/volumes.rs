@@ -8,9 +8,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use lockstep_abi::volumes::{AVAILABLE, IS_FULL, SIZE, SLOT_BYTES, STATUS, USED};
+use lockstep_abi::volumes::{IS_FULL, SIZE, SLOT_BYTES, STATUS, USAGE};
 
 use super::medium::{Medium, Place, RawFile};
+use crate::status::space::{Inodes, VolumeInodes};
 use crate::status::{VolumeStatus, VolumeUsage};
 
 /// A medium that may become larger while it is open.
@@ -30,8 +31,8 @@ struct Slot {
     medium: Box<dyn Growing>,
     /// The largest size that was seen, in bytes.
     size: AtomicU64,
-    /// What the guest has told last: bytes used and available.
-    usage: Mutex<Option<[u64; 2]>>,
+    /// What the guest has told last, in the order of [`USAGE`].
+    usage: Mutex<Option<[u64; 4]>>,
     /// Whether the last write that has failed found no space.
     was_full: AtomicBool,
 }
@@ -51,7 +52,7 @@ impl Slot {
         Ok(&*self.medium)
     }
 
-    fn usage(&self) -> MutexGuard<'_, Option<[u64; 2]>> {
+    fn usage(&self) -> MutexGuard<'_, Option<[u64; 4]>> {
         self.usage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -97,10 +98,12 @@ impl Medium for Volumes {
         if !is_status(at, buffer) {
             return slot.holding(at, buffer.len() as u64)?.read_at(buffer, at);
         }
-        let [used, available] = slot.usage().unwrap_or_default();
+        let usage = slot.usage().unwrap_or_default();
         buffer.fill(0);
-        for (field, value) in [(SIZE, slot.renew_size(0)?), (USED, used), (AVAILABLE, available)] {
-            buffer[field..field + 8].copy_from_slice(&value.to_le_bytes());
+        for (field, value) in USAGE.into_iter().zip(usage).chain([(SIZE, slot.renew_size(0)?)]) {
+            if let Some(word) = buffer.get_mut(field..field + 8) {
+                word.copy_from_slice(&value.to_le_bytes());
+            }
         }
         buffer[IS_FULL] = slot.was_full.load(SeqCst).into();
         Ok(buffer.len())
@@ -121,8 +124,8 @@ impl Medium for Volumes {
             let is_full = |kind| matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
             return written.inspect_err(|error| slot.was_full.store(is_full(error.kind()), SeqCst));
         }
-        let field = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
-        *slot.usage() = Some([field(USED), field(AVAILABLE)]);
+        let field = |at: usize| bytes.get(at..).and_then(<[u8]>::first_chunk).copied().map_or(0, u64::from_le_bytes);
+        *slot.usage() = Some(USAGE.map(field));
         Ok(bytes.len())
     }
 
@@ -197,11 +200,20 @@ impl Medium for Volumes {
             VolumeUsage {
                 name: slot.name.clone(),
                 size_bytes: slot.size.load(SeqCst),
-                used_bytes: told.map(|[used, _]| used),
-                available_bytes: told.map(|[_, available]| available),
+                used_bytes: told.map(|[used, ..]| used),
+                available_bytes: told.map(|[_, available, ..]| available),
             }
         };
         self.0.iter().map(usage).collect()
+    }
+
+    fn inodes(&self) -> VolumeInodes {
+        let inodes = |slot: &Slot| {
+            let [.., total, free] = (*slot.usage())?;
+            // A kernel of release 0.6 does not say.
+            (total > 0).then(|| (slot.name.clone(), Inodes { total, free }))
+        };
+        self.0.iter().filter_map(inodes).collect()
     }
 }
 

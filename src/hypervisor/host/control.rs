@@ -32,6 +32,7 @@ use crate::net::port::Port;
 use crate::net::user::tunnel;
 use crate::status::address::AddressFault;
 use crate::status::details::{Description, PairStatus, SafeModeCause, SnapshotStatus};
+use crate::status::space::VolumeInodes;
 use crate::status::{GuestState, Health, Meter, Role, Status, VolumeStatus};
 
 /// A request of the operator to a host's driver.
@@ -385,7 +386,7 @@ impl HostControl {
         *self.network.lock().unwrap_or_else(PoisonError::into_inner) = port;
     }
 
-    /// Sets the disk whose writes a client can hold.
+    /// Sets the guest's disk, so that a client can hold its writes and ask for its inodes.
     pub(super) fn set_disk(&self, disk: Option<&Arc<DiskPort>>) {
         *self.disk.lock().unwrap_or_else(PoisonError::into_inner) = disk.map(Arc::downgrade).unwrap_or_default();
     }
@@ -506,6 +507,11 @@ impl ControlHandler for HostControl {
 
     fn address_fault(&self) -> Option<AddressFault> {
         self.network.lock().unwrap_or_else(PoisonError::into_inner).as_ref()?.address_fault()
+    }
+
+    fn volume_inodes(&self) -> VolumeInodes {
+        let disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner).upgrade();
+        disk.map(|disk| disk.inodes()).unwrap_or_default()
     }
 
     fn description(&self) -> Description {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::address::AddressFault;
 use super::kernel::Kernel;
 use super::services::ServiceStatus;
-use super::space::GuestMemory;
+use super::space::{GuestMemory, VolumeInodes};
 
 /// See the module. Hosts of earlier releases give none of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +38,10 @@ pub struct Details {
     /// The guest's memory, if this host runs it and its kernel says.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub guest_memory: Option<GuestMemory>,
+    /// The inodes of its named volumes, likewise.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "VolumeInodes::is_empty")]
+    pub volume_inodes: VolumeInodes,
     /// How the guest gets along with other processors.
     #[doc(hidden)]
     #[serde(flatten)]

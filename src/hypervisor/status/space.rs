@@ -1,5 +1,6 @@
 //! What is left of a guest's memory and of its volumes, and the notices before they run out.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use lockstep_abi::vitals::REMEDY;
@@ -37,6 +38,19 @@ pub struct FileSize {
     pub bytes: u64,
 }
 
+/// The inodes of a volume's file system, as `df -i` shows them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Inodes {
+    /// How many it has.
+    pub total: u64,
+    /// How many more files it can take.
+    pub free: u64,
+}
+
+/// Those of a guest's named volumes, by name.
+pub type VolumeInodes = BTreeMap<String, Inodes>;
+
 impl GuestMemory {
     /// `None`: the kernel is still booting.
     pub(crate) fn of(vitals: &Vitals) -> Option<Self> {
@@ -62,11 +76,18 @@ pub enum Shortage {
         /// What is left for files.
         available_bytes: u64,
     },
+    /// The inodes of a named volume. Small files use them up before its space.
+    Inodes {
+        /// Its name.
+        volume: String,
+        /// How many more files it can take.
+        free_inodes: u64,
+    },
 }
 
 impl Shortage {
     /// Those of the guest that this host runs.
-    pub fn all(status: &Status, memory: Option<&GuestMemory>) -> Vec<Shortage> {
+    pub fn all(status: &Status, memory: Option<&GuestMemory>, inodes: Option<&VolumeInodes>) -> Vec<Shortage> {
         let memory = memory.filter(|it| it.available_bytes < it.total_bytes / LOW_DIVISOR + MEMORY_MARGIN);
         // A backup has the figures of the time when it last ran the VM.
         let disk = status.disk.iter().filter(|_| status.role != Role::Backup);
@@ -75,7 +96,9 @@ impl Shortage {
             let is_low = available_bytes < used_bytes.saturating_add(available_bytes) / LOW_DIVISOR;
             is_low.then(|| Shortage::Volume { volume: volume.name.clone(), available_bytes })
         });
-        memory.cloned().map(Shortage::Memory).into_iter().chain(volumes).collect()
+        let inodes = inodes.into_iter().flatten().filter(|(_, it)| it.free < it.total / LOW_DIVISOR);
+        let inodes = inodes.map(|(volume, it)| Shortage::Inodes { volume: volume.clone(), free_inodes: it.free });
+        memory.cloned().map(Shortage::Memory).into_iter().chain(volumes).chain(inodes).collect()
     }
 }
 
@@ -86,6 +109,10 @@ impl fmt::Display for Shortage {
             Shortage::Volume { volume, available_bytes } => {
                 let mib = available_bytes >> 20;
                 write!(f, "its volume `{volume}` has only {mib} MiB left (lockstep volume resize {volume})")
+            }
+            Shortage::Inodes { volume, free_inodes } => {
+                let remedy = format!("delete files, or add space: lockstep volume resize {volume}");
+                write!(f, "its volume `{volume}` has inodes for only {free_inodes} more files ({remedy})")
             }
             Shortage::Memory(GuestMemory { total_bytes, available_bytes, files_bytes, largest_files }) => {
                 write!(f, "its memory has only {} of {} MiB left", available_bytes >> 20, total_bytes >> 20)?;

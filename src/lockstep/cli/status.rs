@@ -8,7 +8,7 @@ use lockstep_cluster::lookup::Access;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::status::address::AddressFault;
-use lockstep_hypervisor::status::space::{GuestMemory, Shortage};
+use lockstep_hypervisor::status::space::{GuestMemory, Shortage, VolumeInodes};
 use lockstep_hypervisor::units;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -46,6 +46,8 @@ struct Shown {
     /// Earlier releases do not say.
     backend: Option<String>,
     guest_memory: Option<GuestMemory>,
+    #[serde(skip_serializing_if = "VolumeInodes::is_empty")]
+    volume_inodes: VolumeInodes,
     #[serde(skip_serializing_if = "Option::is_none")]
     address_fault: Option<AddressFault>,
     #[serde(flatten)]
@@ -58,7 +60,7 @@ impl std::fmt::Display for Shown {
         if self.pair.verifies_outputs {
             write!(f, "\n{:<14} leave when the backup has reproduced them", "outputs")?;
         }
-        for shortage in Shortage::all(&self.status, self.guest_memory.as_ref()) {
+        for shortage in Shortage::all(&self.status, self.guest_memory.as_ref(), Some(&self.volume_inodes)) {
             write!(f, "\n{:<14} {shortage}", "notice")?;
         }
         self.address_fault.iter().try_for_each(|fault| write!(f, "\n{:<14} {fault}", "address"))?;
@@ -92,6 +94,7 @@ pub fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
                     status,
                     backend: details.backend,
                     guest_memory: details.guest_memory,
+                    volume_inodes: details.volume_inodes,
                     address_fault: details.address_fault,
                     pair: details.pair,
                 });

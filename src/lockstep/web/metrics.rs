@@ -101,6 +101,16 @@ pub fn of_assessed_vms(metrics: &mut Metrics, health: &Assessment) {
         let help = "1 for the VM's state, as `lockstep vms` shows it";
         metrics.gauge("lockstep_vm_state", help, &[("vm", name), ("state", &state)], 1.0);
         vm.memory.iter().for_each(|memory| of_memory(metrics, name, memory));
+        for (volume, inodes) in &vm.inodes {
+            let labels = [("vm", name.as_str()), ("volume", volume)];
+            metrics.gauge("lockstep_vm_volume_inodes", "The inodes of a named volume", &labels, inodes.total as f64);
+            metrics.gauge(
+                "lockstep_vm_volume_free_inodes",
+                "How many more files it takes",
+                &labels,
+                inodes.free as f64,
+            );
+        }
         for (service, is_up) in &vm.services {
             let help = "1 while a service of Compose runs and passes its health check";
             metrics.gauge("lockstep_service_up", help, &[("vm", name), ("service", service)], f64::from(*is_up));

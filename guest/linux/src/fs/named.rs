@@ -6,7 +6,7 @@ use alloc::rc::Rc;
 use alloc::vec;
 use alloc::vec::Vec;
 
-use lockstep_abi::volumes::{AVAILABLE, SIZE, SLOT_BYTES, STATUS, USED};
+use lockstep_abi::volumes::{SIZE, SLOT_BYTES, STATUS, USAGE};
 use lockstep_disk::SECTOR;
 use lockstep_ext4::{Changes, Condition, Device, Error, FileSystem, LOST_AND_FOUND, ROOT};
 use lockstep_runtime::report;
@@ -44,18 +44,18 @@ struct Status {
 }
 
 impl Status {
-    /// Reads the size, and returns the use as the host knows it: bytes used and available.
-    fn read(&mut self) -> Answer<[u64; 2]> {
+    /// Reads the size, and returns the [`USAGE`] as the host knows it.
+    fn read(&mut self) -> Answer<[u64; 4]> {
         let mut sector = [0; SECTOR];
         self.sector.lock().read(0, &mut sector).map_err(|_| EIO)?;
         let field = |at: usize| u64::from_le_bytes(sector[at..at + 8].try_into().expect("8 bytes"));
         self.size = self.size.max(field(SIZE));
-        Ok([field(USED), field(AVAILABLE)])
+        Ok(USAGE.map(field))
     }
 
-    fn write(&mut self, [used, available]: [u64; 2]) -> Answer<()> {
+    fn write(&mut self, usage: [u64; 4]) -> Answer<()> {
         let mut sector = [0; SECTOR];
-        for (at, value) in [(USED, used), (AVAILABLE, available)] {
+        for (at, value) in USAGE.into_iter().zip(usage) {
             sector[at..at + 8].copy_from_slice(&value.to_le_bytes());
         }
         self.sector.lock().write(0, &sector).map_err(|_| EIO)
@@ -99,8 +99,11 @@ impl Named {
             self.grow();
         }
         let s = self.volume.lock().statistics().map_err(errno)?;
-        let used = [s.blocks.saturating_sub(s.free_blocks), s.available_blocks].map(|n| n * u64::from(s.block_bytes));
-        if used == known { Ok(()) } else { self.status.write(used) }
+        let blocks = [s.blocks.saturating_sub(s.free_blocks), s.available_blocks];
+        let [used, available] = blocks.map(|count| count * u64::from(s.block_bytes));
+        let usage = [used, available, s.inodes.into(), s.free_inodes.into()];
+        // A host of release 0.6 would never know the inodes.
+        if known == usage || known == [used, available, 0, 0] { Ok(()) } else { self.status.write(usage) }
     }
 
     fn grow(&mut self) {
