@@ -50,10 +50,11 @@ int main(void) {
         if (letter == 'v' || letter == 'm' || letter == 'e') now += is_replayed();
         if (letter == 'l') alarm(1), rounds = 1 + (is_replayed() << 60), spin(&rounds);
         if (letter == 'p') {
-            rounds = 100000000, spin(&rounds);
+            // A count of rounds would end before its preemption on a fast processor.
+            rounds = 1L << 60, ualarm(300000, 0), spin(&rounds);
             pages[1 + is_replayed()][0]++;
             usleep(1000); // a replay skips what follows the last execution point
-            rounds = 100000000, spin(&rounds);
+            rounds = 1L << 60, ualarm(300000, 0), spin(&rounds);
         }
         if (letter != 'm') pwrite(file, &now, sizeof now, 0);
         printf("%u %u\n", before, now);
