@@ -370,11 +370,17 @@ fn memory_and_volumes_get_a_notice_before_they_run_out() {
 #[test]
 fn a_volume_gets_a_notice_before_its_inodes_run_out() {
     use lockstep_hypervisor::status::space::Inodes;
+    use lockstep_hypervisor::status::{DiskStatus, VolumeUsage};
     let with_free = |free| {
-        after(|seen| seen.inodes.extend([("db".into(), [("data".into(), Inodes { total: 1000, free })].into())]))
+        after(|seen| {
+            seen.inodes.insert("db".into(), [("data".into(), Inodes { total: 1000, free })].into());
+            let volumes = vec![VolumeUsage { name: "data".into(), ..VolumeUsage::default() }];
+            status(seen, "a").disk = Some(DiskStatus { volumes, ..DiskStatus::default() });
+        })
     };
     assert_eq!(with_free(100).findings, []);
     says(&with_free(99), Severity::Notice, "`data` has inodes for only 99 more files");
+    says(&with_free(0), Severity::Outage, "`data` is full");
 }
 
 #[test]

@@ -217,12 +217,15 @@ impl Case<'_> {
         problems.extend(self.seen.address_faults.get(self.name).cloned().map(Problem::LanAddress));
         problems.extend(self.services().iter().filter_map(services::problem));
         problems.extend(services::left_down(self.vm, self.services()));
-        let full = disk.into_iter().flat_map(|disk| &disk.volumes).filter(|volume| volume.available_bytes == Some(0));
+        let free_inodes = |volume: &str| Some(self.seen.inodes.get(self.name)?.get(volume)?.free);
+        let volumes = disk.into_iter().flat_map(|disk| &disk.volumes);
+        let full = volumes.filter(|volume| volume.available_bytes == Some(0) || free_inodes(&volume.name) == Some(0));
         problems.extend(full.map(|volume| Problem::FileSystemFull { volume: volume.name.clone() }));
         problems
     }
 
-    /// What is about to run out. A volume that is full already is an outage instead.
+    /// What is about to run out. A volume without space is an outage instead. One without inodes is both, because its
+    /// space would mislead.
     fn shortages(&self, runner: &Replica) -> impl Iterator<Item = Shortage> {
         let (memory, inodes) = (self.seen.memories.get(self.name), self.seen.inodes.get(self.name));
         let all = self.status(runner).map(|status| Shortage::all(status, memory, inodes));

@@ -111,7 +111,7 @@ impl fmt::Display for Shortage {
                 write!(f, "its volume `{volume}` has only {mib} MiB left (lockstep volume resize {volume})")
             }
             Shortage::Inodes { volume, free_inodes } => {
-                let remedy = format!("delete files, or add space: lockstep volume resize {volume}");
+                let remedy = format!("delete files, or add at least 128 MiB: lockstep volume resize {volume}");
                 write!(f, "its volume `{volume}` has inodes for only {free_inodes} more files ({remedy})")
             }
             Shortage::Memory(GuestMemory { total_bytes, available_bytes, files_bytes, largest_files }) => {
