@@ -56,10 +56,10 @@ fn a_starved_guest_needs_no_horizons_and_no_snapshot() {
     assert!(per_second < 150, "the main thread wakes {per_second} times a second");
 
     let entries = reports(primary, "its log", |status| Some(status.entries));
-    reports(backup, "that it follows again", |status| (status.entries > entries + 30).then_some(()));
+    reports(backup, "that it follows again", |status| (status.entries > entries + 80).then_some(()));
     let history = store.command("history vm --json").unwrap();
-    let mut snapshots = history.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-    assert!(snapshots.all(|snapshot| snapshot["entry"] == 0), "{history}");
+    let entries = history.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["entry"].as_u64());
+    assert_eq!(Vec::from_iter(entries), [Some(0)], "only the boot has a snapshot");
 }
 
 #[test]

@@ -113,7 +113,7 @@ impl Driver<'_> {
         }
     }
 
-    /// Ends the rest of a starved guest that runs again. Without a timer, it may log nothing that would.
+    /// Ends the rest of a starved guest that runs again. A guest without ticks may log nothing that would.
     pub(super) fn end_rest_if_running(&self) {
         let Recording { events, outgoing } = &self.role.recording;
         if self.has_follower() && !events.is_idle() && self.has_advanced() {
@@ -125,7 +125,8 @@ impl Driver<'_> {
         self.host.guest.as_ref()?.safepoints.passed()
     }
 
-    /// Whether a new horizon would differ from the last one.
+    /// Whether a new horizon would differ from the last one. Never in safe mode or without safepoints, where the guest's
+    /// entries end each rest.
     fn has_advanced(&self) -> bool {
         self.passed().is_some_and(|at| self.role.horizon < at)
     }

@@ -170,6 +170,7 @@ impl Ticks {
         let is_starved = used_ns.abs_diff(self.used_ns) < self.period_ns / STARVED_DIVISOR;
         let skips = is_starved && now < self.last_ns + DOZE_NS;
         if skips {
+            // No later: the guest may run again at any time, and set its alarm without an exit.
             self.next_ns = now + self.period_ns;
         } else {
             self.used_ns = used_ns;
