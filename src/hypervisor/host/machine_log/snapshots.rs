@@ -33,7 +33,7 @@ use crate::status::details::SnapshotStatus;
 
 /// The guest is paused for the last pages when at most this many bytes are left.
 const FEW_BYTES: u64 = 1 << 20;
-/// The guest computes at least so many times as long as its last snapshot took.
+/// Snapshots that the guest's work makes due begin at least so many times as far apart as the last one took.
 const REST_FACTOR: u32 = 4;
 /// No snapshot counts as longer for that.
 const LONGEST_SNAPSHOT: Duration = Duration::from_secs(30);
@@ -191,7 +191,7 @@ impl Maker {
     }
 
     async fn run(&mut self, Schedule { first, after, is_urgent }: Schedule) -> Infallible {
-        let mut due = self.work().saturating_add(first);
+        let (mut due, mut earliest) = (self.work().saturating_add(first), Instant::now());
         let (mut announced_at, mut retry_at) = (None::<Instant>, None::<Instant>);
         loop {
             // Without announcements, the nodes make the snapshots that this host cannot make.
@@ -202,7 +202,7 @@ impl Maker {
             let left = match retry_at {
                 Some(at) => at.saturating_duration_since(Instant::now()),
                 None if self.growth.is_due(logged) => Duration::ZERO,
-                None => due.saturating_sub(self.work()),
+                None => due.saturating_sub(self.work()).max(earliest.saturating_duration_since(Instant::now())),
             };
             if !left.is_zero() {
                 let longest = if self.growth.lacks_room() { SHORTAGE_PAUSE } else { ANNOUNCEMENT_PAUSE };
@@ -220,7 +220,7 @@ impl Maker {
             match made {
                 Ok(()) => {
                     self.outcome.send_modify(|outcome| (outcome.has_stored, outcome.failures) = (true, None));
-                    (retry_at, due) = (None, work.saturating_add(after.max(rest)));
+                    (retry_at, due, earliest) = (None, work.saturating_add(after), began + rest);
                 }
                 Err(text) if is_increment => tracing::debug!("no increment, so the next snapshot is whole: {text}"),
                 Err(text) => {
