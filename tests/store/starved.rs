@@ -67,6 +67,8 @@ fn horizons_return_for_a_guest_that_logs_nothing() {
     let setup = Setup { options: words("--backend process"), ..Setup::of("probe-flags 1000000000000000 hz=0") };
     let pair = Pair::start(&setup);
     pair.protected(0);
+    // A guest is protected before it runs, and has no stubs until then.
+    pair.says(0, "that its guest runs", |status| (status.instant_polls > 0).then_some(()));
     signal_stubs(pair.side(0), Signal::SIGSTOP);
     std::thread::sleep(SETTLE);
     signal_stubs(pair.side(0), Signal::SIGCONT);
