@@ -6,6 +6,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use lockstep::testbed::process::Process;
+use support::eventually;
 use tar::{Builder, EntryType, Header};
 
 /// A directory with the root image `root.img`, in which `/var/db` belongs to user 999.
@@ -187,6 +189,30 @@ fn deleted_files_leave_a_volume_at_the_end_and_older_ones_by_fstrim() {
     assert!(allocated(&at.join("data.qcow2")) <= before + 1, "a qcow2 image does not grow");
     tool("qemu-img convert -O raw data.qcow2 data.raw; /usr/sbin/e2fsck -f -n data.raw");
     assert!(allocated(&at.join("data.raw")) <= full - 2 * file + 1);
+}
+
+#[test]
+fn no_commit_waits_for_more_than_one_slow_discard() {
+    let directory = files();
+    let at = directory.path();
+    let mut gcc = Command::new("gcc");
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/guests/programs/slow_discard.c");
+    gcc.args(["-shared", "-fPIC", "-o", "slow_discard.so", source]).current_dir(at);
+    succeeds(gcc);
+    // The quick discards of small files come first.
+    let fill = "cd /a; for n in $($b seq 40); do echo | $b tee old-$n kept-$n; done; $b sync
+                for n in $($b seq 12); do $b cp $b old$n; $b cp $b kept$n; done";
+    succeeds(script(at, "run -v data:/a:size=200M", fill));
+
+    let commits = "cd /a; $b rm old*; while :; do echo >>kept1; $b sync; $b sleep 0.1; done";
+    let mut command = script(at, "run -v data:/a", commits);
+    command.env("LD_PRELOAD", at.join("slow_discard.so"));
+    let host = Process::start("guest", command, None).unwrap();
+    let requests = eventually("three discards", || {
+        let requests = Vec::from_iter(host.said().into_iter().filter(|line| line == "discard" || line == "flush"));
+        (requests.iter().filter(|line| *line == "discard").count() >= 3).then_some(requests)
+    });
+    assert!(!requests.windows(2).any(|pair| pair == ["discard"; 2]), "{requests:?}");
 }
 
 #[test]

@@ -20,6 +20,8 @@ const LARGE_BYTES: u64 = 16 << 20;
 const SMALL_DELAY_NS: u64 = 30_000_000_000;
 /// While programs commit, the pause after a batch is so many times as long as the batch.
 const PAUSE_FACTOR: u64 = 50;
+/// They count as committing for this long after a flush. A short pause may fall between two commits.
+const BUSY_NS: u64 = 1_000_000_000;
 /// A batch may have lasted through a failover, or a pause of the VM.
 const MAX_PAUSE_NS: u64 = 10_000_000_000;
 /// A commit may have to wait for a whole batch, so batches grow only while they take less than this.
@@ -27,10 +29,13 @@ const SHORT_BATCH_NS: u64 = 50_000_000;
 /// At the machine's end, no batch begins after this time.
 const FINISH_NS: u64 = 1_000_000_000;
 
-/// Takes up to so many steps, and waits for their discards. Returns whether there is more to do.
-fn batch(volume: &Volume, steps: usize, mut step: impl FnMut(&mut System) -> Result<bool>) -> Answer<bool> {
+/// Takes several steps, and waits for their discards. It ends with the first discard that passes `max_bytes`. Returns
+/// whether there is more to do.
+fn batch(volume: &Volume, max_bytes: u64, mut step: impl FnMut(&mut System) -> Result<bool>) -> Answer<bool> {
     let (failures, mut system) = (disk::await_discards(), volume.lock());
-    let more = (0..steps).map(|_| step(&mut system)).find(|more| *more != Ok(true)).unwrap_or(Ok(true));
+    let before = disk::discarded_bytes();
+    let steps = (0..disk::MAX_DISCARDS).take_while(|_| disk::discarded_bytes() - before <= max_bytes);
+    let more = steps.map(|_| step(&mut system)).find(|more| *more != Ok(true)).unwrap_or(Ok(true));
     drop(system);
     if disk::await_discards() == failures { more.map_err(errno) } else { Err(EIO) }
 }
@@ -50,19 +55,20 @@ pub(super) struct Discarder {
     /// The volumes whose pass has not ended. They take turns.
     passes: VecDeque<Rc<Volume>>,
     next_batch_ns: u64,
-    /// The size of the next batch. One step may discard 4 KiB or 128 MiB, so each pass begins with one.
-    steps: usize,
+    /// The size of the next batch. One discard may have 4 KiB or 128 MiB, so their number would say little.
+    max_bytes: u64,
     /// When small backlogs were last included.
     small_at_ns: u64,
     /// [`disk::flushes`] after the last batch.
     flushes: u64,
+    busy_until_ns: u64,
 }
 
 impl Discarder {
     /// Works until this time, and sleeps while it has nothing to do.
     pub(super) fn run_until(&mut self, end_ns: u64) {
         if self.passes.is_empty() {
-            self.steps = 1;
+            self.max_bytes = 0;
         }
         if self.passes.is_empty() && end_ns >= self.small_at_ns + SMALL_DELAY_NS {
             (self.passes, self.small_at_ns) = (with_backlog(1), end_ns);
@@ -74,16 +80,20 @@ impl Discarder {
             && let Some(volume) = self.passes.pop_front()
         {
             sched::sleep(&nobody, Some(self.next_batch_ns));
-            let begun_ns = clock::now_ns();
+            let (begun_ns, before) = (clock::now_ns(), disk::discarded_bytes());
             // A failure has been reported, and costs only space.
-            if batch(&volume, self.steps, System::discard_freed) == Ok(true) {
+            if batch(&volume, self.max_bytes, System::discard_freed) == Ok(true) {
                 self.passes.push_back(volume);
             }
-            let (now_ns, is_busy) = (clock::now_ns(), self.flushes != disk::flushes());
+            let (now_ns, bytes) = (clock::now_ns(), disk::discarded_bytes() - before);
+            if self.flushes != disk::flushes() {
+                (self.flushes, self.busy_until_ns) = (disk::flushes(), now_ns + BUSY_NS);
+            }
+            let is_busy = now_ns < self.busy_until_ns;
             let may_grow = !is_busy || now_ns - begun_ns < SHORT_BATCH_NS;
-            self.steps = if may_grow { disk::MAX_DISCARDS.min(2 * self.steps) } else { self.steps.div_ceil(2) };
+            self.max_bytes = if may_grow { 2 * bytes } else { bytes / 2 };
             let pause_ns = (now_ns - begun_ns).saturating_mul(PAUSE_FACTOR).min(MAX_PAUSE_NS);
-            (self.next_batch_ns, self.flushes) = (now_ns + if is_busy { pause_ns } else { 0 }, disk::flushes());
+            self.next_batch_ns = now_ns + if is_busy { pause_ns } else { 0 };
         }
         sched::sleep(&nobody, Some(end_ns));
     }
@@ -101,7 +111,7 @@ pub(super) fn finish() {
         while clock::now_ns() < end_ns
             && let Some(volume) = volumes.pop_front()
         {
-            if batch(&volume, disk::MAX_DISCARDS, System::discard_freed).is_ok() && volume.lock().backlog_bytes() > 0 {
+            if batch(&volume, u64::MAX, System::discard_freed).is_ok() && volume.lock().backlog_bytes() > 0 {
                 volumes.push_back(volume);
             }
         }
@@ -122,7 +132,7 @@ pub fn trim(volume: &Volume, [start, length, min_bytes]: [u64; 3], is_interrupte
         return Err(errno(error));
     }
     drop(system);
-    while batch(volume, disk::MAX_DISCARDS, |system| system.trim(&mut trim))? {
+    while batch(volume, u64::MAX, |system| system.trim(&mut trim))? {
         if is_interrupted() {
             return Err(EINTR);
         }

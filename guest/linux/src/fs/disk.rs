@@ -47,6 +47,7 @@ struct Requests {
     /// The discards in flight, and the number of those that have failed.
     discards: RefCell<BTreeSet<u64>>,
     failed_discards: Cell<u64>,
+    discarded_bytes: Cell<u64>,
     flushes: Cell<u64>,
     completed: WaitQueue,
     /// Whether there are new requests that the disk was not notified of. It checks for them by itself when the
@@ -73,9 +74,20 @@ pub struct Disk {
 /// Finds the machine's disk, if it has one. Called once.
 pub fn find() -> Option<Disk> {
     let disk = RefCell::new(lockstep_disk::Disk::find()?);
-    let (done, behind, discards, failed_discards, flushes, completed, unseen, streak) = Default::default();
-    let requests =
-        Rc::new(Requests { disk, done, behind, discards, failed_discards, flushes, completed, unseen, streak });
+    let (done, behind, discards, failed_discards, discarded_bytes, flushes, completed, unseen, streak) =
+        Default::default();
+    let requests = Rc::new(Requests {
+        disk,
+        done,
+        behind,
+        discards,
+        failed_discards,
+        discarded_bytes,
+        flushes,
+        completed,
+        unseen,
+        streak,
+    });
     *REQUESTS.borrow_mut() = Some(requests.clone());
     let sectors = requests.disk.borrow().shape().sectors;
     Some(Disk { requests, first: 0, sectors, failed: Rc::default(), status: None, lacked_space: Cell::new(false) })
@@ -89,6 +101,11 @@ pub fn writes_early() -> bool {
 /// The number of flushes so far.
 pub fn flushes() -> u64 {
     REQUESTS.borrow_mut().as_ref().map_or(0, |requests| requests.flushes.get())
+}
+
+/// The bytes of all discards that have begun.
+pub fn discarded_bytes() -> u64 {
+    REQUESTS.borrow_mut().as_ref().map_or(0, |requests| requests.discarded_bytes.get())
 }
 
 /// Waits until no discard is in flight. Returns how many have failed since the boot.
@@ -304,6 +321,7 @@ impl Device for Disk {
 
     fn discard(&mut self, offset: u64, bytes: u64) -> Result<(), DeviceError> {
         let Requests { disk, discards, completed, .. } = &*self.requests;
+        self.requests.discarded_bytes.update(|sum| sum + bytes);
         let [first, end] = [offset, offset + bytes].map(|at| self.first + at / SECTOR as u64);
         // A disk without discards refuses the first request.
         let most = u64::from(disk.borrow().shape().most_discard.max(1));
