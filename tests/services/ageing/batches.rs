@@ -39,7 +39,12 @@ fn leaks(service: &Service, files: &Files, repetitions: u64) -> anyhow::Result<V
             let meminfo = Process::lockstep("exec", Some(&host), ["exec", &control, "cat", "/proc/meminfo"])?;
             let mut figures = usage::of_guest(&service.name, &meminfo.succeeds()?, KERNEL_TOLERANCE_KIB);
             for (host, name) in NAMES.iter().enumerate().take(2) {
-                figures.extend(usage::of_processes(name, &site.host(host), HOST_TOLERANCE_KIB));
+                figures.extend(usage::of_processes_allowing(
+                    name,
+                    &site.host(host),
+                    HOST_TOLERANCE_KIB,
+                    usage::heap_ends_kib,
+                ));
             }
             growth.note(batch, BATCHES, figures);
         }

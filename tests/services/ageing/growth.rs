@@ -12,7 +12,7 @@ pub struct Figure {
     pub value: u64,
     /// How much it may grow in a quarter. `None`: it follows the service's data, and is only shown.
     pub tolerance: Option<u64>,
-    /// A part of the value that may follow the service's data.
+    /// A part of the value that may grow: it follows the service's data, or has a limit.
     pub allowance: u64,
 }
 
@@ -50,8 +50,12 @@ impl Growth {
             let values =
                 quarters.each_ref().map(|lowest| lowest.as_ref().map_or("-".into(), |it| it.value.to_string()));
             let line = format!("{owner}: {} {what}", values.join(" → "));
-            println!("quarters of {line}");
-            let explained = before.value + last.allowance.saturating_sub(before.allowance);
+            let allowed = last.allowance.saturating_sub(before.allowance);
+            println!(
+                "quarters of {line}{}",
+                if allowed > 0 { format!(", of which {allowed} are allowed") } else { String::new() }
+            );
+            let explained = before.value + allowed;
             leaks.extend(last.tolerance.filter(|tolerance| last.value > explained + tolerance).map(|_| line));
             compared += 1;
         }

@@ -1,7 +1,7 @@
 //! Counts what guests, the hosts' processes and their directories hold.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
 use lockstep::testbed::site::Namespace;
@@ -38,15 +38,50 @@ pub fn memory_kib(pid: Pid) -> Option<u64> {
     Some(mappings.filter(|(size, _)| *size < GUEST_RAM_KIB).map(|(_, anonymous)| anonymous).sum())
 }
 
+/// The free memory at the ends of the heaps of a process's threads, as glibc's arenas show it. It rises in steps with the
+/// largest temporary buffers so far, up to a limit.
+pub fn heap_ends_kib(pid: Pid) -> Option<u64> {
+    const HEAP_ALIGNMENT: u64 = 64 << 20;
+    const TOP_OFFSET: u64 = 0x60;
+    const MAX_KIB: u64 = 4 << 10;
+    let (maps, memory) =
+        (fs::read_to_string(format!("/proc/{pid}/maps")).ok()?, fs::File::open(format!("/proc/{pid}/mem")).ok()?);
+    let word = |at: u64| {
+        let mut bytes = [0; 8];
+        memory.read_exact_at(&mut bytes, at).ok().map(|()| u64::from_ne_bytes(bytes))
+    };
+    let end_kib = |heap: u64| {
+        // An arena follows the header of its first heap, which points to it.
+        let arena = word(heap).filter(|arena| (heap + 8..heap + 64).contains(arena))?;
+        Some(MAX_KIB.min(word(word(arena + TOP_OFFSET)? + 8)? >> 10))
+    };
+    let private = maps.lines().filter(|line| line.contains(" rw-p "));
+    let starts = private.filter_map(|line| u64::from_str_radix(line.split_once('-')?.0, 16).ok());
+    Some(starts.filter(|start| start % HEAP_ALIGNMENT == 0).filter_map(end_kib).sum())
+}
+
 /// The figures of each process of lockstep on a host. Stubs have other names, and only their guests' memory.
 pub fn of_processes(host: &str, network: &Namespace, tolerance_kib: u64) -> Vec<Figure> {
+    of_processes_allowing(host, network, tolerance_kib, |_| Some(0))
+}
+
+/// The same, with an [allowance](Figure::allowance) for the memory of each.
+pub fn of_processes_allowing(
+    host: &str,
+    network: &Namespace,
+    tolerance_kib: u64,
+    allowance_kib: fn(Pid) -> Option<u64>,
+) -> Vec<Figure> {
     let of_process = |pid: Pid| {
         let read = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).ok();
         let count = |directory| Some(fs::read_dir(format!("/proc/{pid}/{directory}")).ok()?.count() as u64);
         read("comm").filter(|name| name == "lockstep\n")?;
         let owner = format!("{host} {} [{pid}]", job(pid)?);
         Some([
-            Figure::new(&owner, "KiB", memory_kib(pid)?, Some(tolerance_kib)),
+            Figure {
+                allowance: allowance_kib(pid)?,
+                ..Figure::new(&owner, "KiB", memory_kib(pid)?, Some(tolerance_kib))
+            },
             Figure::new(&owner, "descriptors", count("fd")?, Some(4)),
             Figure::new(&owner, "threads", count("task")?, Some(3)),
         ])
