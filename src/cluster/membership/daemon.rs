@@ -39,7 +39,7 @@ const END_TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(200);
 /// Time between two looks at a cluster in which nothing changes.
 const IDLE_PAUSE: Duration = Duration::from_secs(2);
-/// The same for the upkeep, which has work only after a change of the roster. That ends the pause.
+/// The longest pause of the upkeep, which has work only after a change of the roster. That ends the pause.
 const SETTLED_PAUSE: Duration = Duration::from_secs(10);
 /// The shortest time between two starts of a process.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
@@ -190,7 +190,7 @@ async fn hear_of_removal(id: &str) {
 async fn tend(arbiters: &Arbiters, id: &str) {
     let (mut changes, mut removals) = (roster::changes(), 0);
     let (mut has_copies, mut mark) = (Path::new(DATA).join(HAS_COPIES).exists(), Background::default());
-    let (mut is_marked, mut record) = (has_copies, None);
+    let (mut is_marked, mut record, mut quiet) = (has_copies, None, quiet_pauses());
     loop {
         let roster = changes.borrow_and_update().clone().unwrap_or_default();
         let step = async {
@@ -212,7 +212,7 @@ async fn tend(arbiters: &Arbiters, id: &str) {
         };
         let pause = match step.await {
             Ok(true) => PAUSE,
-            Ok(false) => SETTLED_PAUSE,
+            Ok(false) => quiet.next().unwrap_or(SETTLED_PAUSE),
             Err(error) => {
                 tracing::info!("the cluster cannot be tended now: {error:#}");
                 match port::news(&roster, &port::ask_all(&roster, id).await) {
@@ -223,8 +223,16 @@ async fn tend(arbiters: &Arbiters, id: &str) {
                 IDLE_PAUSE
             }
         };
-        let _ = timeout(pause, changes.changed()).await;
+        if timeout(pause, changes.changed()).await.is_ok() {
+            quiet = quiet_pauses();
+        }
     }
+}
+
+/// The first pauses of the upkeep after a change of the roster. A new machine gets a seat only when its daemon answers,
+/// and that starts a moment after the roster has the machine.
+fn quiet_pauses() -> impl Iterator<Item = Duration> {
+    std::iter::successors(Some(PAUSE), |pause| Some(*pause * 3 / 2)).take_while(|pause| *pause < SETTLED_PAUSE)
 }
 
 /// The address of this host, if its storage node is to have volumes.
@@ -371,5 +379,23 @@ impl Process {
         if let Err(error) = self.supervised.keep(start) {
             note!("cannot start {}: {error}", installed_program().display());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_upkeep_soon_finds_a_daemon_that_starts_late_and_then_rests() {
+        let looks = Vec::from_iter(quiet_pauses().scan(Duration::ZERO, |time, pause| {
+            *time += pause;
+            Some(*time)
+        }));
+        for start in (100..10_000).step_by(100).map(Duration::from_millis) {
+            let found = looks.iter().find(|time| **time >= start).expect("a later look");
+            assert!(*found <= 2 * start + PAUSE, "a daemon that starts after {start:?} is found after {found:?}");
+        }
+        assert!(looks.len() <= 10, "{looks:?}");
     }
 }
