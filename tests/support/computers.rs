@@ -268,9 +268,10 @@ impl Computers {
     pub fn install(&self, computer: &str, program: &Path) {
         let directory = self.directory.join(computer).join("root/bin");
         let new = directory.join("new");
+        // With a link, all computers share the program's pages.
         let installed = fs::create_dir_all(&directory)
-            .and_then(|()| fs::copy(program, &new))
-            .and_then(|_| fs::rename(&new, directory.join("lockstep")));
+            .and_then(|()| fs::hard_link(program.canonicalize()?, &new).or_else(|_| fs::copy(program, &new).map(drop)))
+            .and_then(|()| fs::rename(&new, directory.join("lockstep")));
         installed.expect("room for the program");
     }
 
