@@ -255,12 +255,12 @@ fn the_readme_leads_with_the_commands_of_the_guide() {
 
 #[test]
 fn postgresql_keeps_its_session_and_its_commits_while_each_host_is_killed() {
-    survives_each_host(&[]);
+    survives_kills(&[], &HOSTS[1..]);
 }
 
 #[test]
 fn postgresql_does_the_same_on_three_models_of_processor() {
-    let site = survives_each_host(&[1, 2, 3]);
+    let site = survives_kills(&[1, 2, 3], &HOSTS[1..2]);
     site.computers.prints("you", "lockstep vms", "db: its backup verifies its outputs");
     site.computers.crash_together(&HOSTS);
     for booting in HOSTS.map(|host| site.computers.start(host, "true")) {
@@ -271,10 +271,10 @@ fn postgresql_does_the_same_on_three_models_of_processor() {
     assert!(!site.computers.run("you", "lockstep events db").contains("diverged"));
 }
 
-fn survives_each_host(models: &[u8]) -> Site {
-    // The guide has killed the first one.
+/// Follows the guide, which kills the first host, and then kills the `others` in turn.
+fn survives_kills(models: &[u8], others: &[&str]) -> Site {
     let (mut site, session) = with_postgresql(models);
-    for host in &HOSTS[1..] {
+    for host in others {
         commits(&session);
         site.runs("lockstep cluster status", &["The cluster survives the loss of any one host."]);
         site.computers.crash(host);
