@@ -31,7 +31,8 @@ use lockstep::cluster::view::{HostView, Versioned, View, Vm};
 use lockstep::console::status::Role;
 use lockstep::replication::ReleaseOn;
 use lockstep::replication::phase::Phase;
-use support::{Random, count_from, seed};
+use seeds::seeds;
+use support::Random;
 
 use crate::agent_simulator::world::{InjectedBug, ROUND_NS, World};
 
@@ -136,14 +137,19 @@ fn run(seed: u64, injected_bug: InjectedBug) -> World {
 
 #[test]
 fn whatever_happens_everything_is_protected_again() {
-    let (first, runs) = (seed(), count_from("LOCKSTEP_ROUNDS", 20));
+    let seeds = seeds!(20, "LOCKSTEP_ROUNDS");
     let mut seen: BTreeMap<&'static str, u64> = BTreeMap::new();
-    for seed in first..first + runs {
-        for (what, count) in run(seed, InjectedBug::None).seen {
-            *seen.entry(what).or_default() += count;
+    for seed in seeds {
+        let world = run(seed, InjectedBug::None);
+        if seeds.is_fixed(seed) {
+            world.seen.into_iter().for_each(|(what, count)| *seen.entry(what).or_default() += count);
         }
     }
-    println!("{runs} runs of {TROUBLE} rounds of trouble and {PEACE} of peace: {seen:?}");
+    if !seeds.has_statistics() {
+        return;
+    }
+    let runs = seeds.count();
+    println!("{runs} runs of {TROUBLE} rounds of trouble and {PEACE} of peace; in the fixed ones: {seen:?}");
     // Some events are rare, and are only expected after many runs.
     let rare: &[&str] = if runs < 300 { &[] } else { &["deeds that were not confirmed"] };
     let common = [

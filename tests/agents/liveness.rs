@@ -11,7 +11,8 @@ use lockstep::agent::times::Times;
 use lockstep::cluster::records::{Failure, Host};
 use lockstep::cluster::spec::{Guest, Log, Spec};
 use lockstep::replication::ReleaseOn;
-use support::{Random, count_from, seed};
+use seeds::seeds;
+use support::Random;
 
 use crate::agent_simulator::world::{InjectedBug, WITNESS, World};
 
@@ -92,20 +93,16 @@ fn run(machines: &[&str], seed: u64, injected_bug: InjectedBug) -> Result<World,
 
 #[test]
 fn each_vm_runs_again_or_names_the_step_that_helps() {
-    let (first, runs) = (seed(), count_from("LOCKSTEP_ROUNDS", 10));
-    let mut failed = Vec::new();
+    let seeds = seeds!(10, "LOCKSTEP_ROUNDS");
     for machines in [ONE, TWO, TWO_AND_WITNESS, THREE, FIVE] {
+        println!("{} runs of {machines:?}", seeds.count());
         let mut seen = BTreeMap::<_, u64>::new();
-        for seed in first..first + runs {
-            let Ok(world) = std::panic::catch_unwind(|| run(machines, seed, InjectedBug::None).unwrap()) else {
-                failed.push((machines, seed));
-                continue;
-            };
+        for seed in seeds {
+            let world = run(machines, seed, InjectedBug::None).unwrap();
             world.seen.into_iter().for_each(|(what, count)| *seen.entry(what).or_default() += count);
         }
-        println!("{runs} runs of {machines:?}: {seen:?}");
+        println!("{seen:?}");
     }
-    assert!(failed.is_empty(), "these clusters and seeds: {failed:?}");
 }
 
 #[test]

@@ -8,6 +8,7 @@ use std::time::Duration;
 use lockstep_hypervisor::host::events::{self, What};
 use lockstep_hypervisor::host::exit_report::ExitReport;
 use lockstep_hypervisor::status::space::{FileSize, GuestMemory, Shortage};
+use seeds::seeds;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::item::{Event, Item};
@@ -318,19 +319,20 @@ fn simulate(seed: u64, fault_percent: u64) -> usize {
     items.len() - expected.len()
 }
 
-fn seeds() -> std::ops::Range<u64> {
-    0..std::env::var("LOCKSTEP_SEEDS").map_or(20, |runs| runs.parse().unwrap())
-}
-
 #[test]
 fn each_item_arrives_once_while_only_the_receiver_fails() {
-    seeds().for_each(|seed| assert_eq!(simulate(seed, 0), 0, "seed {seed}"));
+    for seed in seeds!(20) {
+        assert_eq!(simulate(seed, 0), 0, "seed {seed}");
+    }
 }
 
 #[test]
 fn each_item_arrives_although_senders_die_and_lose_the_majority() {
-    let repetitions: usize = seeds().map(|seed| simulate(seed, 5)).sum();
-    assert!(repetitions > 0, "no fault has hit a delivery");
+    let (seeds, mut has_repeated) = (seeds!(20), false);
+    for seed in seeds {
+        has_repeated |= simulate(seed, 5) > 0 && seeds.is_fixed(seed);
+    }
+    assert!(has_repeated || !seeds.has_statistics(), "no fault has hit a delivery");
 }
 
 #[test]

@@ -1,9 +1,8 @@
 //! Tests that damaged file systems cause named errors, but no panics or endless loops.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-
 use lockstep_ext4::{Device, Error, FileSystem, FileType, New, Node, ROOT, RenameMode};
 use lockstep_kernels::random::Random;
+use seeds::seeds;
 
 use crate::support::{Disk, File, make, mount};
 
@@ -80,9 +79,7 @@ fn image(options: &[&str]) -> Vec<u8> {
 fn flipped_bits_and_foreign_bytes_end_in_named_errors() {
     // Without checksums, more of the damage reaches the code after the checks.
     let images = [image(&["-b", "1024"]), image(&["-b", "1024", "-O", "^metadata_csum"])];
-    let read = |name: &str, otherwise| std::env::var(name).map_or(otherwise, |value| value.parse().expect("a number"));
-    let (seed, rounds) = (read("LOCKSTEP_SEED", 1), read("LOCKSTEP_ROUNDS", 300));
-    for seed in seed..seed + rounds {
+    for seed in seeds!(300, "LOCKSTEP_ROUNDS") {
         let mut random = Random::new(seed);
         let mut damaged = random.pick(&images).clone();
         // Damage only blocks with contents, because most of the disk is empty.
@@ -99,14 +96,11 @@ fn flipped_bits_and_foreign_bytes_end_in_named_errors() {
                 _ => damaged[at] ^= 1 << random.below(8),
             }
         }
-        let result = catch_unwind(AssertUnwindSafe(|| {
-            for read_only in [true, false] {
-                if let Ok(mut fs) = FileSystem::mount(Disk::new(damaged.clone()), read_only) {
-                    use_everything(&mut fs);
-                }
+        for read_only in [true, false] {
+            if let Ok(mut fs) = FileSystem::mount(Disk::new(damaged.clone()), read_only) {
+                use_everything(&mut fs);
             }
-        }));
-        assert!(result.is_ok(), "LOCKSTEP_SEED={seed} LOCKSTEP_ROUNDS=1");
+        }
     }
 }
 

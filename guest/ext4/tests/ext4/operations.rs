@@ -2,6 +2,7 @@
 //! finds no errors afterwards.
 
 use lockstep_kernels::random::Random;
+use seeds::seeds;
 
 use crate::support::model::{Driver, Model};
 use crate::support::{Disk, assert_clean, make, mount};
@@ -18,9 +19,10 @@ const LAYOUTS: [(usize, &[&str]); 7] = [
 
 #[test]
 fn random_operations_agree_with_the_model() {
-    for (seed, (kibibytes, options)) in LAYOUTS.iter().enumerate() {
+    for seed in seeds!(LAYOUTS.len() as u64) {
+        let (kibibytes, options) = &LAYOUTS[seed as usize % LAYOUTS.len()];
         let disk = Disk::new(make(*kibibytes, options));
-        let mut driver = Driver::new(mount(&disk), Random::new(seed as u64));
+        let mut driver = Driver::new(mount(&disk), Random::new(seed));
         driver.seconds = options.contains(&"128");
         for step in 0..1500 {
             disk.set_memory_short(step >= 1000);

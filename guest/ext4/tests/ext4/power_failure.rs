@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use lockstep_ext4::{Error, FileSystem, New, Node, ROOT};
 use lockstep_kernels::random::Random;
+use seeds::seeds;
 
 use crate::support::model::{Driver, Kind, Model};
 use crate::support::{Disk, File, assert_clean, make, mount};
@@ -102,21 +103,19 @@ fn work(image: Vec<u8>, random: &mut Random) -> (Disk, Expected) {
 
 #[test]
 fn a_power_failure_leaves_one_moment_and_everything_committed() {
-    let read = |name: &str, otherwise| std::env::var(name).map_or(otherwise, |value| value.parse().expect("a number"));
-    let (seed, rounds) = (read("LOCKSTEP_SEED", 1), read("LOCKSTEP_ROUNDS", 50));
     let images = [
         make(4 << 10, &["-b", "1024"]),
         make(9 << 10, &["-b", "4096"]),
         make(4 << 10, &["-b", "1024", "-O", "^metadata_csum"]),
     ];
-    for seed in seed..seed + rounds {
+    for seed in seeds!(50, "LOCKSTEP_ROUNDS") {
         let mut random = Random::new(seed);
         // The journal's sequence numbers wrap within its first transactions.
         let image = with_sequence(random.pick(&images).clone(), u32::MAX - (seed % 8) as u32);
         let (disk, expected) = work(image, &mut random);
         let tear_superblock = random.below(2) == 0;
         let left = disk.after_power_failure(&mut random, tear_superblock);
-        let when = |what: &str| format!("LOCKSTEP_SEED={seed}, {what}");
+        let when = |what: &str| format!("seed {seed}, {what}");
 
         let read_only = Disk::new(left.clone());
         let mut fs =

@@ -12,8 +12,7 @@ mod streams;
 mod transfer;
 mod wraps;
 
-/// The seeds of a test that usually runs `usual` of them. Prints each, so that a failure names its seed.
+/// The seeds of a test that usually runs `usual` of them. Prints each, so that a hang names its seed.
 fn seeds(usual: u64) -> impl Iterator<Item = u64> {
-    let count = std::env::var("LOCKSTEP_SEEDS").map_or(usual, |count| count.parse().expect("a number of seeds"));
-    (0..count).inspect(|seed| println!("seed {seed}"))
+    seeds::seeds!(usual).into_iter().inspect(|seed| println!("seed {seed}"))
 }

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use lockstep_ensemble::core::Core;
 use lockstep_kernels::random::Random;
+use seeds::seeds;
 use workload::client::Client;
 use workload::history::History;
 
@@ -173,10 +174,6 @@ fn disturb(
     }
 }
 
-fn variable(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|text| text.parse().expect("a number"))
-}
-
 /// Log messages with simulated time.
 struct SimulatedTime;
 
@@ -191,16 +188,17 @@ fn one_order_explains_what_clients_saw() {
     if let Ok(filter) = tracing_subscriber::EnvFilter::try_from_env("LOCKSTEP_LOG") {
         tracing_subscriber::fmt().with_env_filter(filter).with_timer(SimulatedTime).init();
     }
-    let seeds = match variable("LOCKSTEP_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..variable("LOCKSTEP_SEEDS").unwrap_or(1),
-    };
+    let seeds = seeds!(1);
     let (mut in_trouble, mut in_peace) = (0, 0);
     for seed in seeds {
         let (trouble, peace) = run(seed).unwrap_or_else(|error| panic!("{error}"));
         assert!(peace > 100, "seed {seed}: {peace} answers after the faults: it does not go on");
-        (in_trouble, in_peace) = (in_trouble + trouble, in_peace + peace);
+        if seeds.is_fixed(seed) {
+            (in_trouble, in_peace) = (in_trouble + trouble, in_peace + peace);
+        }
     }
-    println!("{in_trouble} answers in trouble, {in_peace} after it");
-    assert!(in_trouble > 100, "nothing was served in trouble");
+    if seeds.has_statistics() {
+        println!("in the fixed schedules: {in_trouble} answers in trouble, {in_peace} after it");
+        assert!(in_trouble > 100, "nothing was served in trouble");
+    }
 }

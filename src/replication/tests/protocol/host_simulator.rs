@@ -19,7 +19,7 @@ mod world;
 
 use std::collections::BTreeMap;
 
-use crate::protocol_simulator::from_environment;
+use seeds::seeds;
 use world::World;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,17 +88,19 @@ enum InjectedBug {
 
 #[test]
 fn every_wait_ends_and_nothing_is_contradicted() {
-    if let Some(seed) = from_environment("LOCKSTEP_SEED") {
-        return assert_eq!(World::run(seed, InjectedBug::Nothing, true).violation, None);
-    }
-    let seeds = from_environment("LOCKSTEP_SEEDS").unwrap_or(3_000);
+    let seeds = seeds!(3_000);
     let mut facts: BTreeMap<&str, u64> = BTreeMap::new();
-    for seed in 0..seeds {
-        let outcome = World::run(seed, InjectedBug::Nothing, false);
-        assert_eq!(outcome.violation, None, "LOCKSTEP_SEED={seed}");
-        outcome.facts.iter().for_each(|fact| *facts.entry(fact).or_default() += 1);
+    for seed in seeds {
+        let outcome = World::run(seed, InjectedBug::Nothing, seeds::is_repetition());
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        if seeds.is_fixed(seed) {
+            outcome.facts.iter().for_each(|fact| *facts.entry(fact).or_default() += 1);
+        }
     }
-    println!("of {seeds} schedules: {facts:#?}");
+    if !seeds.has_statistics() {
+        return;
+    }
+    println!("of the fixed schedules: {facts:#?}");
     for fact in [
         "a backup joins",
         "a backup waits for a cut",

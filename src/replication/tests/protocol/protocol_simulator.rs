@@ -13,11 +13,8 @@
 
 use crate::simulated::Broken;
 use crate::simulated::world::{InjectedBug, World};
+use seeds::seeds;
 use std::collections::BTreeMap;
-
-pub fn from_environment(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name}={value} is no number")))
-}
 
 fn run(seed: u64, bug: InjectedBug, trace: bool) -> World {
     let mut world = World::new(seed, bug, trace);
@@ -27,27 +24,22 @@ fn run(seed: u64, bug: InjectedBug, trace: bool) -> World {
 
 #[test]
 fn thousands_of_schedules_keep_every_promise() {
-    if let Some(seed) = from_environment("LOCKSTEP_SEED") {
-        let world = run(seed, InjectedBug::Nothing, true);
-        println!("facts: {:#?}", world.facts);
-        assert!(world.checker.broken.is_empty(), "seed {seed}: {:?}", world.checker.broken);
-        return;
-    }
-    let seeds = from_environment("LOCKSTEP_SEEDS").unwrap_or(3_000);
+    let (seeds, trace) = (seeds!(3_000), seeds::is_repetition());
     let mut facts: BTreeMap<&str, u64> = BTreeMap::new();
-    for seed in 0..seeds {
-        let world = run(seed, InjectedBug::Nothing, false);
-        let broken = &world.checker.broken;
-        assert!(
-            broken.is_empty(),
-            "seed {seed} broke {broken:?}; to see it: \
-             LOCKSTEP_SEED={seed} cargo test --test protocol thousands_of_schedules -- --nocapture"
-        );
-        for fact in world.facts.keys() {
-            *facts.entry(fact).or_default() += 1;
+    for seed in seeds {
+        let world = run(seed, InjectedBug::Nothing, trace);
+        if trace {
+            println!("facts: {:#?}", world.facts);
+        }
+        assert!(world.checker.broken.is_empty(), "seed {seed}: {:?}", world.checker.broken);
+        if seeds.is_fixed(seed) {
+            world.facts.keys().for_each(|fact| *facts.entry(fact).or_default() += 1);
         }
     }
-    println!("of {seeds} schedules: {facts:#?}");
+    if !seeds.has_statistics() {
+        return;
+    }
+    println!("of the fixed schedules: {facts:#?}");
     // Each fault and each case of the protocol must have occurred. Otherwise the test would prove nothing.
     for fact in [
         "a host dies",
@@ -93,13 +85,13 @@ fn thousands_of_schedules_keep_every_promise() {
         "a backup goes on where it has diverged",
     ] {
         let times = facts.get(fact).copied().unwrap_or(0);
-        assert!(times >= seeds / 1000, "`{fact}` in only {times} of {seeds} schedules");
+        assert!(times >= seeds.count() / 1000, "`{fact}` in only {times} schedules");
     }
 }
 
 #[test]
 fn the_same_seed_is_the_same_run() {
-    for seed in 0..50 {
+    for seed in seeds!(50) {
         let summary = |world: World| (world.facts, world.checker.outputs_seen());
         assert_eq!(summary(run(seed, InjectedBug::Nothing, false)), summary(run(seed, InjectedBug::Nothing, false)));
     }

@@ -13,6 +13,7 @@ use lockstep_store::blocks::store::Store;
 use lockstep_store::chain::clients::Clients;
 use lockstep_store::chain::snapshots::Snapshot;
 use lockstep_store::chain::storage::{self, BLOCK_BYTES, Change, Command, Record, Storage, Uncommitted, Version, View};
+use seeds::seeds;
 
 use crate::disk::Disk;
 use crate::model::{self, Seen, Volume, see};
@@ -265,12 +266,9 @@ impl Run {
 
 #[test]
 fn a_crash_at_any_change_leaves_a_prefix_with_everything_that_was_flushed() {
-    let number = |name: &str| std::env::var(name).ok().map(|value| value.parse::<u64>().expect("a number"));
-    let (first, count) = (number("LOCKSTEP_SEED"), number("LOCKSTEP_SEEDS"));
-    let count = count.unwrap_or(if first.is_some() { 1 } else { 24 });
-    let seeds = first.unwrap_or(0)..first.unwrap_or(0) + count;
+    let seeds = seeds!(24);
     let (mut crashes, mut full) = (0, 0);
-    for seed in seeds.clone() {
+    for seed in seeds {
         println!("seed {seed}");
         // In every fourth run the disk is too small for what is written.
         let mut run = Run::new(seed, if seed % 4 == 3 { 7 << 20 } else { 1 << 40 });

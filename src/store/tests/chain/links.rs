@@ -2,12 +2,10 @@
 //!
 //! `LOCKSTEP_SEED=n` runs one schedule and prints it. `LOCKSTEP_SEEDS=n` sets the number of schedules.
 
-use std::ops::Range;
-
 use lockstep_kernels::random::Random;
 use lockstep_store::chain::config::{Config, NodeId};
+use seeds::seeds;
 
-use crate::schedules::from_environment;
 use crate::world::World;
 
 const SECOND: u64 = 1_000_000_000;
@@ -15,16 +13,9 @@ const SECOND: u64 = 1_000_000_000;
 /// Links that lose everything from the first node to the second.
 type Cuts = Vec<(NodeId, NodeId)>;
 
-pub fn seeds(count: u64) -> Range<u64> {
-    match from_environment("LOCKSTEP_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..from_environment("LOCKSTEP_SEEDS").unwrap_or(count),
-    }
-}
-
 /// A chain with all its nodes, and no faults. Those in `released` run the previous release.
 pub fn whole(seed: u64, nodes: u64, released: &[NodeId]) -> World {
-    let mut world = World::without_faults(seed, nodes, released, from_environment("LOCKSTEP_SEED").is_some());
+    let mut world = World::without_faults(seed, nodes, released, seeds::is_repetition());
     world.run_for(3 * nodes * SECOND);
     assert!(world.is_whole(), "seed {seed}");
     world
@@ -57,7 +48,7 @@ pub fn mend(mut world: World, seconds: u64, case: &str) {
 
 #[test]
 fn a_chain_keeps_the_largest_set_of_nodes_that_reach_each_other() {
-    for seed in seeds(126) {
+    for seed in seeds!(126) {
         // The first seeds are all ways to cut the six directions between three nodes.
         let (nodes, mut random) = (if seed < 63 { 3 } else { 4 + seed % 2 }, Random::new(seed));
         let links = (1..=nodes).flat_map(|from| (1..=nodes).map(move |to| (from, to))).filter(|(from, to)| from != to);
@@ -77,7 +68,7 @@ fn a_chain_keeps_the_largest_set_of_nodes_that_reach_each_other() {
 
 #[test]
 fn of_two_members_that_lose_each_other_the_one_stays_that_reaches_the_third_node() {
-    for seed in seeds(12) {
+    for seed in seeds!(12) {
         let mut world = whole(seed, 3, &[]);
         cut(&mut world, &vec![(1, 2), (2, 1)]);
         world.run_for(5 * SECOND);
@@ -92,7 +83,7 @@ fn of_two_members_that_lose_each_other_the_one_stays_that_reaches_the_third_node
 /// A node of the previous release still removes whom it does not hear, and tries to join every 30 seconds.
 #[test]
 fn a_chain_with_nodes_of_the_previous_release_keeps_two_of_three_copies() {
-    for seed in seeds(18) {
+    for seed in seeds!(18) {
         // Node 3 reaches both others.
         let released: &[NodeId] = [&[1][..], &[2], &[3], &[1, 2], &[1, 3], &[2, 3]][seed as usize % 6];
         let case = format!("seed {seed}, released {released:?}");

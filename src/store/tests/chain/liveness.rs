@@ -7,9 +7,10 @@ use std::collections::BTreeSet;
 
 use lockstep_kernels::random::Random;
 use lockstep_store::chain::config::NodeId;
+use seeds::seeds;
 
 use crate::history::Broken;
-use crate::links::{seeds, whole};
+use crate::links::whole;
 use crate::world::{ARBITER, World, Written};
 
 const SECOND: u64 = 1_000_000_000;
@@ -136,9 +137,10 @@ fn after_faults(seed: u64, size: Size, of_0_6: &[NodeId]) -> Cluster {
 
 #[test]
 fn a_volume_answers_whenever_a_current_copy_reaches_the_arbiters() {
+    let seeds = seeds!(24);
     for size in [ONE_HOST, TWO_HOSTS, WITH_WITNESS, THREE_HOSTS, FIVE_HOSTS, FIVE_COPIES] {
         let (mut answered, mut waited) = (0, 0);
-        for seed in seeds(24) {
+        for seed in seeds {
             let of_0_6 = Vec::from_iter((seed % 4 == 3).then_some(seed / 4 % size.nodes + 1));
             let mut cluster = after_faults(seed, size, &of_0_6);
             let Cluster { world, off, isolated, separated, .. } = &cluster;
@@ -146,15 +148,15 @@ fn a_volume_answers_whenever_a_current_copy_reaches_the_arbiters() {
             let (case, copies) = (format!("seed {seed}, {size:?}, `{}`, {faults}", world.register), cluster.copies());
             if copies.iter().any(|node| cluster.has_majority(*node) && !of_0_6.contains(node)) {
                 assert!(cluster.answers(), "{case}");
-                answered += 1;
+                answered += u64::from(seeds.is_fixed(seed));
             } else if copies.iter().all(|node| off.contains(node)) {
                 assert!(!cluster.answers(), "{case}");
-                waited += 1;
+                waited += u64::from(seeds.is_fixed(seed));
             }
             assert_eq!(cluster.finish(), None, "{case}");
         }
-        println!("{size:?}: the volume has answered in {answered} schedules, and had to wait in {waited}");
-        assert!(answered > 0 || seeds(24).count() < 24);
+        println!("{size:?}: the volume has answered in {answered} fixed schedules, and had to wait in {waited}");
+        assert!(answered > 0 || !seeds.has_statistics());
     }
 }
 
@@ -171,7 +173,7 @@ fn the_checks_find_managers_that_wait_for_most_of_the_nodes() {
 
 #[test]
 fn one_of_two_hosts_returns_and_starts_the_volume_unless_its_disk_is_empty_or_its_copy_was_dropped() {
-    for seed in seeds(6) {
+    for seed in seeds!(6) {
         let (mut cluster, back, late) = (Cluster::new(seed, WITH_WITNESS), 1 + seed % 2, 2 - seed % 2);
         let (is_dropped, is_empty) = (seed % 3 == 1, seed % 3 == 2);
         if is_dropped {
@@ -189,7 +191,7 @@ fn one_of_two_hosts_returns_and_starts_the_volume_unless_its_disk_is_empty_or_it
 
 #[test]
 fn a_peer_that_is_only_cut_off_keeps_its_unflushed_writes_if_it_reaches_the_witness() {
-    for seed in seeds(8) {
+    for seed in seeds!(8) {
         let (mut cluster, rebooted, peer) = (Cluster::new(seed, WITH_WITNESS), 1 + seed % 2, 2 - seed % 2);
         let reaches_witness = seed % 4 < 2;
         if reaches_witness { &mut cluster.separated } else { &mut cluster.isolated }.insert(peer);
@@ -204,7 +206,7 @@ fn a_peer_that_is_only_cut_off_keeps_its_unflushed_writes_if_it_reaches_the_witn
 
 #[test]
 fn after_a_power_failure_the_larger_side_of_a_partition_starts_the_volume() {
-    for seed in seeds(3) {
+    for seed in seeds!(3) {
         let (mut cluster, alone) = (Cluster::new(seed, THREE_HOSTS), 1 + seed % 3);
         cluster.without(&[1, 2, 3], 1);
         cluster.separated.insert(alone);

@@ -2,8 +2,9 @@
 //! every schedule: nothing flushed is lost, and what was lost does not come back.
 
 use lockstep_store::chain::config::NodeId;
+use seeds::seeds;
 
-use crate::links::{seeds, whole};
+use crate::links::whole;
 use crate::world::{ARBITER, Bug, Room, World};
 
 const SECOND: u64 = 1_000_000_000;
@@ -27,13 +28,14 @@ fn finish(mut world: World, seed: u64) {
 
 #[test]
 fn two_nodes_that_return_are_enough_and_the_third_brings_nothing_back() {
-    let (seeds, mut third_was_newer) = (seeds(36), 0);
-    for seed in seeds.clone() {
+    let (seeds, mut third_was_newer) = (seeds!(36), 0);
+    for seed in seeds {
         let released = [(seed + seed / 4) % 3 + 1];
         let (mut world, late, others) = loaded(seed, if seed % 4 == 3 { &released } else { &[] });
         world.switch_off(late);
         others.iter().for_each(|node| world.cut_power(*node));
-        third_was_newer += u64::from(others.iter().all(|node| world.last_record(*node) < world.last_record(late)));
+        let is_newer = others.iter().all(|node| world.last_record(*node) < world.last_record(late));
+        third_was_newer += u64::from(is_newer && seeds.is_fixed(seed));
         others.iter().for_each(|node| world.switch_on(*node));
         world.run_for(13 * SECOND);
         // A manager of release 0.2 may leave the volume to the late node. That loses nothing.
@@ -45,12 +47,14 @@ fn two_nodes_that_return_are_enough_and_the_third_brings_nothing_back() {
         world.switch_on(late);
         finish(world, seed);
     }
-    assert!(third_was_newer >= (seeds.end - seeds.start) / 6, "only {third_was_newer} schedules lost records");
+    if seeds.has_statistics() {
+        assert!(third_was_newer >= seeds.count() / 6, "only {third_was_newer} schedules lost records");
+    }
 }
 
 #[test]
 fn a_member_that_is_only_cut_off_keeps_the_volume_if_it_reaches_the_arbiter_and_else_answers_nothing_old() {
-    for seed in seeds(12) {
+    for seed in seeds!(12) {
         let ((mut world, alive, others), reaches_arbiter) = (loaded(seed, &[]), seed % 2 == 0);
         for node in others {
             world.network.cut(alive, node);
@@ -69,7 +73,7 @@ fn a_member_that_is_only_cut_off_keeps_the_volume_if_it_reaches_the_arbiter_and_
 
 #[test]
 fn a_volume_waits_while_only_old_copies_are_back() {
-    for seed in seeds(3) {
+    for seed in seeds!(3) {
         let (mut world, newest, others) = loaded(seed, &[]);
         others.iter().for_each(|node| world.cut_power(*node));
         world.run_for(6 * SECOND);
@@ -85,7 +89,7 @@ fn a_volume_waits_while_only_old_copies_are_back() {
 
 #[test]
 fn one_current_copy_is_enough_and_an_old_one_follows_it() {
-    for seed in seeds(3) {
+    for seed in seeds!(3) {
         let (mut world, old, [current, late]) = loaded(seed, &[]);
         world.cut_power(old);
         world.run_for(4 * SECOND);
@@ -134,7 +138,9 @@ fn writes_a_series(seed: u64, are_full: bool, bug: Bug) -> bool {
 #[test]
 fn a_series_loses_no_change_to_a_power_failure_or_a_full_disk() {
     for (are_full, count) in [(false, 20), (true, 3)] {
-        seeds(count).for_each(|seed| assert!(writes_a_series(seed, are_full, Bug::Nothing), "seed {seed}"));
+        for seed in seeds!(count) {
+            assert!(writes_a_series(seed, are_full, Bug::Nothing), "seed {seed}");
+        }
         assert!(
             (0..100).any(|seed| !writes_a_series(seed, are_full, Bug::SeriesOfPlainChanges)),
             "the bug is not found"

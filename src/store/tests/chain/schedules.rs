@@ -8,12 +8,10 @@
 
 use std::collections::BTreeMap;
 
+use seeds::seeds;
+
 use crate::history::Broken;
 use crate::world::{Bug, World};
-
-pub fn from_environment(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name}={value} is no number")))
-}
 
 fn run(seed: u64, bug: Bug, trace: bool) -> World {
     let mut world = World::new(seed, bug, trace);
@@ -23,24 +21,19 @@ fn run(seed: u64, bug: Bug, trace: bool) -> World {
 
 #[test]
 fn a_chain_behaves_like_one_disk() {
-    if let Some(seed) = from_environment("LOCKSTEP_SEED") {
-        let world = run(seed, Bug::Nothing, true);
-        assert_eq!(world.broken, None, "seed {seed}: {:#?}", world.facts);
-        return;
-    }
-    let seeds = from_environment("LOCKSTEP_SEEDS").unwrap_or(200);
+    let seeds = seeds!(200);
     let mut facts: BTreeMap<&str, u64> = BTreeMap::new();
-    let mut broken = Vec::new();
-    for seed in 0..seeds {
-        let world = run(seed, Bug::Nothing, false);
-        broken.extend(world.broken.map(|broken| (seed, broken)));
-        for fact in world.facts.keys() {
-            *facts.entry(fact).or_default() += 1;
+    for seed in seeds {
+        let world = run(seed, Bug::Nothing, seeds::is_repetition());
+        assert_eq!(world.broken, None, "seed {seed}: {:#?}", world.facts);
+        if seeds.is_fixed(seed) {
+            world.facts.keys().for_each(|fact| *facts.entry(fact).or_default() += 1);
         }
     }
-    println!("of {seeds} schedules: {facts:#?}");
-    let how = "to see one: LOCKSTEP_SEED=n cargo test -p lockstep-store --test chain a_chain -- --nocapture";
-    assert!(broken.is_empty(), "{broken:?}; {how}");
+    if !seeds.has_statistics() {
+        return;
+    }
+    println!("of the fixed schedules: {facts:#?}");
     // Each fault and each case of the protocol must have occurred. Otherwise the test would prove nothing.
     for fact in [
         "a node dies",
@@ -74,7 +67,7 @@ fn a_chain_behaves_like_one_disk() {
         "a deleted snapshot is refused",
     ] {
         let times = facts.get(fact).copied().unwrap_or(0);
-        assert!(times >= seeds / 200, "`{fact}` in only {times} of {seeds} schedules");
+        assert!(times >= seeds.count() / 200, "`{fact}` in only {times} schedules");
     }
 }
 

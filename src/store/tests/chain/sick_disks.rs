@@ -5,9 +5,9 @@
 use std::collections::BTreeSet;
 
 use lockstep_store::chain::config::NodeId;
+use seeds::seeds;
 
-use crate::links::{mend, seeds, texts, whole};
-use crate::schedules::from_environment;
+use crate::links::{mend, texts, whole};
 use crate::world::{Bug, Room, World, Written};
 
 const SECOND: u64 = 1_000_000_000;
@@ -24,21 +24,23 @@ fn in_use(seed: u64, released: &[NodeId], bug: Bug) -> (World, NodeId) {
 
 #[test]
 fn a_chain_with_sick_disks_behaves_like_one_disk() {
-    let (seeds, mut facts) = (seeds(100), BTreeSet::new());
-    for seed in seeds.clone() {
-        let mut world = World::with_sick_disks(seed, from_environment("LOCKSTEP_SEED").is_some());
+    let (seeds, mut facts) = (seeds!(100), BTreeSet::new());
+    for seed in seeds {
+        let mut world = World::with_sick_disks(seed, seeds::is_repetition());
         world.run();
         assert_eq!(world.broken, None, "seed {seed}: {:#?}", world.facts);
-        facts.extend(world.facts.into_keys());
+        if seeds.is_fixed(seed) {
+            facts.extend(world.facts.into_keys());
+        }
     }
     for fact in ["a full node is outside", "a hung node is outside", "a disk is slow", "a write finds no space"] {
-        assert!(facts.contains(fact) || seeds.clone().count() < 100, "`{fact}` in no schedule");
+        assert!(facts.contains(fact) || !seeds.has_statistics(), "`{fact}` in no schedule");
     }
 }
 
 #[test]
 fn writes_and_reads_go_on_without_a_member_whose_disk_hangs() {
-    for seed in seeds(12) {
+    for seed in seeds!(12) {
         let (mut world, hung) = in_use(seed, &[], Bug::Nothing);
         world.hang_disk(hung, 30 * SECOND);
         assert_eq!(world.write_and_read(hung, 10 * SECOND), Written::Done, "seed {seed}");
@@ -54,7 +56,7 @@ fn writes_and_reads_go_on_without_a_member_whose_disk_hangs() {
 
 #[test]
 fn nodes_of_the_previous_release_remove_a_member_whose_disk_hangs() {
-    for seed in seeds(3) {
+    for seed in seeds!(3) {
         let hung = seed % 3 + 1;
         let released: Vec<NodeId> = (1..=3).filter(|node| *node != hung).collect();
         let (mut world, _) = in_use(seed, &released, Bug::Nothing);
@@ -68,7 +70,7 @@ fn nodes_of_the_previous_release_remove_a_member_whose_disk_hangs() {
 #[test]
 fn a_disk_that_hangs_while_its_node_joins_does_not_stop_the_writes() {
     // The disk hangs before the node has noted its place, or at some step of the copy.
-    for seed in seeds(20) {
+    for seed in seeds!(20) {
         let (mut world, node) = in_use(seed, &[], Bug::Nothing);
         world.set_room(node, Room::Full);
         world.run_for(5 * SECOND);
@@ -77,7 +79,7 @@ fn a_disk_that_hangs_while_its_node_joins_does_not_stop_the_writes() {
         while world.register.member(node).is_none() {
             world.run_for(SECOND / 1000);
         }
-        world.run_for(seed * seed * SECOND / 2000);
+        world.run_for((seed % 20).pow(2) * SECOND / 2000);
         world.hang_disk(node, 15 * SECOND);
         assert_eq!(world.write_and_read(node, 10 * SECOND), Written::Done, "seed {seed}");
         world.run_for(15 * SECOND);
@@ -87,7 +89,7 @@ fn a_disk_that_hangs_while_its_node_joins_does_not_stop_the_writes() {
 
 #[test]
 fn nobody_is_removed_while_all_disks_hang() {
-    for seed in seeds(6) {
+    for seed in seeds!(6) {
         let (mut world, _) = in_use(seed, &[], Bug::Nothing);
         (1..=3).for_each(|node| world.hang_disk(node, 15 * SECOND));
         assert_eq!(texts(&world.run_for(20 * SECOND)), [""; 0], "seed {seed}");
@@ -97,7 +99,7 @@ fn nobody_is_removed_while_all_disks_hang() {
 
 #[test]
 fn a_member_whose_disk_is_slow_stays() {
-    for seed in seeds(6) {
+    for seed in seeds!(6) {
         for (bug, stays) in [(Bug::Nothing, true), (Bug::PingsWait, false)] {
             let (mut world, slow) = in_use(seed, &[], bug);
             world.slow_disk(slow, 8 * SECOND);
@@ -109,7 +111,7 @@ fn a_member_whose_disk_is_slow_stays() {
 
 #[test]
 fn writes_fail_only_when_no_copy_has_room_and_full_nodes_return_when_they_have() {
-    for seed in seeds(12) {
+    for seed in seeds!(12) {
         let (mut world, first) = in_use(seed, &[], Bug::Nothing);
         let (second, third) = (first % 3 + 1, (first + 1) % 3 + 1);
         for (full, copies) in [(first, 2), (second, 1)] {
@@ -136,7 +138,7 @@ fn writes_fail_only_when_no_copy_has_room_and_full_nodes_return_when_they_have()
 
 #[test]
 fn disks_that_fill_up_together_keep_their_copies() {
-    for seed in seeds(6) {
+    for seed in seeds!(6) {
         for (bug, copies) in [(Bug::Nothing, 3), (Bug::AnyRoomIsEnough, 1)] {
             let (mut world, first) = in_use(seed, &[], bug);
             (1..=3).for_each(|node| world.set_room(node, Room::Little));

@@ -19,20 +19,17 @@ mod world;
 
 use std::collections::BTreeMap;
 
+use seeds::seeds;
 use world::{Bug, World};
 
 #[test]
 fn a_chain_on_the_storage_engine_behaves_like_one_disk() {
-    let number = |name: &str| std::env::var(name).ok().map(|value| value.parse::<u64>().expect("a number"));
-    let (seeds, trace) = match number("LOCKSTEP_SEED") {
-        Some(seed) => (seed..seed + 1, true),
-        None => (0..number("LOCKSTEP_SEEDS").unwrap_or(40), false),
-    };
+    let seeds = seeds!(40);
     let mut facts: BTreeMap<&str, u64> = BTreeMap::new();
-    for seed in seeds.clone() {
-        let mut world = World::new(seed, Bug::Nothing, trace);
+    for seed in seeds {
+        let mut world = World::new(seed, Bug::Nothing, seeds::is_repetition());
         world.run();
-        assert_eq!(world.broken, None, "LOCKSTEP_SEED={seed} shows this schedule");
+        assert_eq!(world.broken, None, "seed {seed}");
         world.facts.keys().for_each(|fact| *facts.entry(fact).or_default() += 1);
     }
     println!("of {} schedules: {facts:#?}", seeds.count());

@@ -13,6 +13,7 @@ use lockstep_store::machine_log::history::Generations;
 use lockstep_store::machine_log::message::Extent;
 use lockstep_store::machine_log::node::{NodeState, Record};
 use lockstep_store::machine_log::{Batch, Token};
+use seeds::seeds;
 
 const SEGMENT: u64 = 2000;
 const HEADER: u64 = 40;
@@ -168,7 +169,8 @@ fn nothing_stable_is_lost_and_nothing_removed_returns() {
     let memory = Path::new("/dev/shm");
     let base = if memory.exists() { memory.to_owned() } else { std::env::temp_dir() };
     let (foreign, mut torn) = (foreign_record(tempfile::tempdir_in(&base).unwrap().path()), 0);
-    for seed in 0..150 {
+    let seeds = seeds!(150);
+    for seed in seeds {
         println!("seed {seed}");
         let (directory, mut random) = (tempfile::tempdir_in(&base).unwrap(), Random::new(mix(seed)));
         let mut node = Node::new(&directory.path().join("log"), foreign.clone());
@@ -194,7 +196,9 @@ fn nothing_stable_is_lost_and_nothing_removed_returns() {
             }
         }
         node.check();
-        torn += node.torn;
+        if seeds.is_fixed(seed) {
+            torn += node.torn;
+        }
     }
-    assert!(torn > 150, "only {torn} failures have torn a record");
+    assert!(torn > 150 || !seeds.has_statistics(), "only {torn} failures have torn a record");
 }

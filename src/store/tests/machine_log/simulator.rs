@@ -10,11 +10,8 @@
 
 use crate::simulated::world::World;
 use crate::simulated::{Broken, InjectedBug};
+use seeds::seeds;
 use std::collections::BTreeMap;
-
-fn from_environment(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name}={value} is no number")))
-}
 
 fn run(seed: u64, plant: InjectedBug, trace: bool) -> World {
     let mut world = World::new(seed, plant, trace);
@@ -24,27 +21,24 @@ fn run(seed: u64, plant: InjectedBug, trace: bool) -> World {
 
 #[test]
 fn hundreds_of_schedules_lose_nothing() {
-    if let Some(seed) = from_environment("LOCKSTEP_SEED") {
-        let world = run(seed, InjectedBug::Nothing, true);
-        println!("facts: {:#?}", world.facts);
+    let (seeds, trace) = (seeds!(300), seeds::is_repetition());
+    let mut facts: BTreeMap<&str, u64> = BTreeMap::new();
+    let mut told = 0;
+    for seed in seeds {
+        let world = run(seed, InjectedBug::Nothing, trace);
+        if trace {
+            println!("facts: {:#?}", world.facts);
+        }
         assert!(world.broken.is_empty(), "seed {seed}: {:?}", world.broken);
+        told += world.told.len();
+        if seeds.is_fixed(seed) {
+            world.facts.keys().for_each(|fact| *facts.entry(fact).or_default() += 1);
+        }
+    }
+    if !seeds.has_statistics() {
         return;
     }
-    let seeds = from_environment("LOCKSTEP_SEEDS").unwrap_or(300);
-    let mut facts: BTreeMap<&str, u64> = BTreeMap::new();
-    let (mut told, mut broken) = (0, vec![]);
-    for seed in 0..seeds {
-        let world = run(seed, InjectedBug::Nothing, false);
-        broken.extend(world.broken.into_keys().map(|what| (seed, what)));
-        told += world.told.len();
-        world.facts.keys().for_each(|fact| *facts.entry(fact).or_default() += 1);
-    }
-    println!("seeds 0 to {}: {told} entries released; {facts:#?}", seeds - 1);
-    assert!(
-        broken.is_empty(),
-        "broken, with their seeds: {broken:?}; to see one: \
-         LOCKSTEP_SEED=N cargo test -p lockstep-store --test machine_log hundreds_of -- --nocapture"
-    );
+    println!("{} schedules: {told} entries released; of the fixed ones: {facts:#?}", seeds.count());
     // Each fault and each case of the protocol must have occurred. Otherwise the test would prove nothing.
     for fact in [
         "a node fails",
@@ -72,13 +66,13 @@ fn hundreds_of_schedules_lose_nothing() {
         "a writer finds a new copy",
     ] {
         let times = facts.get(fact).copied().unwrap_or(0);
-        assert!(times > seeds / 500, "`{fact}` in only {times} of {seeds} schedules");
+        assert!(times > seeds.count() / 500, "`{fact}` in only {times} schedules");
     }
 }
 
 #[test]
 fn the_same_seed_is_the_same_run() {
-    for seed in 0..20 {
+    for seed in seeds!(20) {
         let summary = |world: World| (world.facts, world.told);
         assert_eq!(summary(run(seed, InjectedBug::Nothing, false)), summary(run(seed, InjectedBug::Nothing, false)));
     }

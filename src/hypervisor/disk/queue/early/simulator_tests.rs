@@ -3,7 +3,7 @@
 //!
 //! The power may fail after any record, so each one is checked: the volumes are as an ordinary disk could be after a
 //! crash, at a flush that is no older than the newest output. Each rule has an injected bug that must be found.
-//! `LOCKSTEP_SEEDS` sets the number of schedules.
+//! `LOCKSTEP_SEED` repeats one schedule, and `LOCKSTEP_SEEDS` sets the number of schedules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,6 +13,7 @@ use lockstep_abi::volumes::SLOT_BYTES;
 use lockstep_kernels::random::Random;
 use lockstep_machine::machine::blocks::{MAX_REQUEST, Request, SECTOR};
 use lockstep_replication::output_gate::{HeldOutputs, OutputGate, Protection};
+use seeds::seeds;
 
 use super::*;
 use crate::disk::image::{Buffer, Image};
@@ -505,14 +506,16 @@ impl World {
 
 #[test]
 fn the_volumes_always_have_a_prefix_with_every_flush_that_an_output_follows() {
-    let seeds = std::env::var("LOCKSTEP_SEEDS").map_or(500, |seeds| seeds.parse().expect("a number"));
+    let seeds = seeds!(500);
     let mut facts = BTreeSet::new();
-    for seed in 0..seeds {
+    for seed in seeds {
         let mut world = World::new(seed, Bug::None);
         assert_eq!(world.run(), Ok(()), "seed {seed}");
-        facts.append(&mut world.facts);
+        if seeds.is_fixed(seed) {
+            facts.append(&mut world.facts);
+        }
     }
-    assert_eq!(facts.len(), 2, "{facts:?}");
+    assert!(facts.len() == 2 || !seeds.has_statistics(), "{facts:?}");
 }
 
 #[test]
