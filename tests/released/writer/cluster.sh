@@ -11,7 +11,8 @@ mount -t tmpfs tmpfs /run
 mkdir /run/bin /run/layer /run/image /run/stored
 cp "$1" /run/bin/lockstep
 cp "$2" /run/layer/program
-for directory in /etc/lockstep /var/lib/lockstep /home; do
+gcc -shared -fPIC -o /run/ahead.so "$(dirname "$0")/ahead.c"
+for directory in /etc/lockstep /var/lib/lockstep /home /srv; do
     mkdir -p $directory
     mount -t tmpfs tmpfs $directory
 done
@@ -19,6 +20,9 @@ export HOME=/home PATH="/run/bin:$PATH"
 # The identities of directories name their computer.
 hostname writer
 [ ! -e /etc/machine-id ] || mount --bind /dev/null /etc/machine-id
+# The records of processes name its boot.
+echo 00000000-0000-4000-8000-000000000000 >/run/boot_id
+mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
 ip link set lo up
 ip link add eth0 up type bridge
 ip address add 10.0.1.1/24 dev eth0
@@ -60,6 +64,9 @@ push() {
     waits skopeo --insecure-policy copy --dest-tls-verify=false docker-archive:../image.tar "docker://127.0.0.1:5000/$1"
 }
 push program:1
+echo 'from the newer image' >../layer/greeting
+push program:2
+echo 'from the pulled image' >../layer/greeting
 # With so large a program, Compose rewrites the image.
 truncate -s 32M ../layer/program
 push large:1
@@ -90,6 +97,11 @@ echo 'from the project' >greeting
     lockstep compose ps --format json >services.json
     lockstep network --local create home
     lockstep run --name solo --network home -m 272 127.0.0.1:5000/program:1 </dev/null
+    lockstep run -d --name ended -m 272 127.0.0.1:5000/program:1
+    waits sh -c 'lockstep logs ended | grep pulled'
+    lockstep stop ended
+    waits sh -c 'lockstep ps -a | grep "ended.*[Ee]xited"'
+    lockstep inspect ended >ended.json
 )
 
 # Its second project has services that share a VM, because they share a directory of the host, which becomes a volume.
@@ -151,10 +163,73 @@ waits sh -c 'lockstep compose logs | grep pulled'
 lockstep compose ps --format json >services.json
 lockstep network list --json >~/networks.json
 
+# Another project has a backup in a repository of restic, and then an update.
+mkdir ~/notes /srv/restic
+cd ~/notes
+cat >compose.yaml <<'END'
+name: notes
+services:
+  app:
+    image: 127.0.0.1:5000/program:1
+    restart: always
+    mem_limit: 272m
+    stdin_open: true
+    volumes: ["data:/data"]
+    x-lockstep: {cpu: x86-64, backups: 0}
+volumes:
+  data: {x-lockstep: {size: 16M}}
+END
+lockstep compose up -d
+waits sh -c 'lockstep compose logs | grep booted'
+echo RESTIC_PASSWORD=kept >/srv/restic.env
+cat >>compose.yaml <<'END'
+x-lockstep:
+  snapshots: {every: 6h, timezone: UTC, keep: {last: 9, weekly: 2}, to: /srv/restic, env_file: /srv/restic.env}
+END
+lockstep compose up -d
+waits sh -c 'lockstep snapshots list notes 2>&1 | grep -A 9 "next is due" | grep ^backup-'
+sed -i s/program:1/program:2/ compose.yaml
+# The snapshot before an update expires a week after the time of this command.
+LD_PRELOAD=/run/ahead.so lockstep compose up -d
+waits sh -c 'lockstep compose logs | grep newer'
+waits sh -c 'lockstep compose logs | grep -c booted | grep -x 3'
+
+# The VM's schedule keeps its snapshots in the cluster.
+cd ~
+lockstep protect db --snapshots 03:00,15:30 --snapshots-timezone Europe/Paris --snapshots-keep last=8,monthly=3
+lockstep snapshots take db
+
+# The repository also gets the raw disk of a VM, which is gone afterwards.
+echo 'from the raw disk' >/run/raw.img
+truncate -s 1M /run/raw.img
+lockstep volume import raw /run/raw.img
+lockstep protect gone --backups 0 --restart always --guest idle --memory 16 --disk chain://raw \
+    --snapshots 03:00 --snapshots-timezone UTC --snapshots-to /srv/restic --snapshots-env-file /srv/restic.env
+lockstep snapshots take gone
+
+# The receiver of notifications fails after their test, so the news of that VM's loss stays in the queue.
+python3 -c '
+import http.server
+class Receiver(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.rfile.read(int(self.headers.get("content-length", 0)))
+        self.send_response(204)
+        self.end_headers()
+    do_POST = do_GET
+http.server.HTTPServer(("127.0.0.1", 8080), Receiver).serve_forever()' 2>/dev/null &
+receiver=$!
+waits lockstep cluster notify http://127.0.0.1:8080/secret --ping http://127.0.0.1:8080/secret --interval 1s
+kill $receiver
+kill -KILL "$(lockstep inspect gone | sed -n 's/^ *"pid": \([0-9]*\),$/\1/p')"
+waits grep -rq 'VM gone: all its replicas were lost' /var/lib/lockstep
+lockstep rm -f gone
+lockstep snapshots list --json >snapshots.json
+
 cd /
 kill -STOP -1
 kill -KILL -1
 wait
+rm -rf /home/.cache/restic
 mkdir -p "$stored/cluster"
 cp -a --sparse=always /run/stored/. "$stored"
-cp -a --sparse=always --parents /etc/lockstep /var/lib/lockstep /home "$stored/cluster"
+cp -a --sparse=always --parents /etc/lockstep /var/lib/lockstep /home /srv "$stored/cluster"

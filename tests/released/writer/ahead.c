@@ -1,0 +1,11 @@
+/* With LD_PRELOAD, sets a program's clock a century ahead. */
+
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+
+int clock_gettime(clockid_t clock, struct timespec *time) {
+    int result = syscall(SYS_clock_gettime, clock, time);
+    if (result == 0 && clock == CLOCK_REALTIME) time->tv_sec += 100L * 365 * 24 * 3600;
+    return result;
+}
