@@ -23,9 +23,9 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
-use lockstep_machine::os::priority::set_realtime_priority;
-use lockstep_machine::os::task::{self, Runtime};
+use lockstep_os::confinement::{ThreadKind, confine_thread};
+use lockstep_os::priority::set_realtime_priority;
+use lockstep_os::task::{self, Runtime};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;

@@ -19,7 +19,7 @@ use hyper::body::Bytes;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use hyper_util::rt::TokioIo;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_transport::Service;
 use serde::Deserialize;
 use serde_json::json;

@@ -11,8 +11,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use anyhow::Context;
-use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
-use lockstep_machine::os::task::{self, Runtime};
+use lockstep_os::confinement::{ThreadKind, confine_thread};
+use lockstep_os::task::{self, Runtime};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SIGHUP, SIGINT, SIGTERM, SigSet, SigmaskHow};
 use tokio::signal::unix::{Signal, SignalKind, signal};

@@ -137,7 +137,7 @@ pub async fn sync(address: &str) {
 pub async fn begin_stop(addresses: Vec<String>) -> anyhow::Result<String> {
     let (asked, answer) = ask(&addresses, Command::PowerButton, PATIENCE).await?;
     let asked = asked.to_owned();
-    lockstep_machine::os::task::spawn(async move {
+    lockstep_os::task::spawn(async move {
         // The VM's events have the result.
         let _ = Ending { addresses: &addresses, asked: &asked }.enforce(GRACE, |_, _| Ok(())).await;
     });

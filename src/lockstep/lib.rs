@@ -6,13 +6,14 @@
 //!
 //! | crate | what it does |
 //! | --- | --- |
+//! | [`lockstep_os`] | starts threads and tasks, and sets their priorities and limits |
 //! | [`lockstep_transport`] | encrypts connections between hosts, and accepts those of all servers |
-//! | [`lockstep_image`] | pulls container images, and makes root images for unmodified Linux programs |
-//! | [`lockstep_machine`] | the deterministic virtual machine, and the log of its non-deterministic events |
 //! | [`lockstep_arbiter`] | the register that decides which host may run a VM: in files, ZooKeeper or etcd |
 //! | [`lockstep_ensemble`] | lockstep's own servers for that register: Raft, and ZooKeeper's protocol |
-//! | [`lockstep_replication`] | the protocol between primary and backup, as state machines without I/O |
 //! | [`lockstep_store`] | storage nodes and their clients: volumes, machine logs, NBD |
+//! | [`lockstep_image`] | pulls container images, and makes root images for unmodified Linux programs |
+//! | [`lockstep_machine`] | the deterministic virtual machine, and the log of its non-deterministic events |
+//! | [`lockstep_replication`] | the protocol between primary and backup, as state machines without I/O |
 //! | [`lockstep_hypervisor`] | runs one host: the machine, the back ends of its devices, and the protocol |
 //! | [`lockstep_compose`] | reads Compose files |
 //! | [`lockstep_cluster`] | many VMs and hosts: records, placement, agents |

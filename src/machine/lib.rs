@@ -6,7 +6,7 @@
 //! | --- | --- |
 //! | [`machine`] | the deterministic virtual machine: vCPU, memory, devices, and the interface to its environment |
 //! | [`log`] | the log of non-deterministic events: entries, encoding, frames, files |
-//! | [`os`] | clocks, timers, random numbers and thread priorities of the host |
+//! | [`os`] | clocks, timers and random numbers of the host |
 //! | [`stock`] | the machine for stock Linux kernels: several vCPUs, no replay |
 //! | [`any`] | a machine of either kind |
 //! | [`image`] | opens root images: file systems for unmodified Linux programs |

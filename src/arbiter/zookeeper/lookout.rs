@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 

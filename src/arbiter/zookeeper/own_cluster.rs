@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_transport::roster::{self, Roster};
 use lockstep_transport::timer::Pulse;
 use tokio::time::timeout;

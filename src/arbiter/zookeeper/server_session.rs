@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_transport::Service;
 use tokio::net::lookup_host;
 use tokio::runtime::Handle;

@@ -6,7 +6,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::RawFd;
 
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_transport::Stream;
 use nix::sys::socket::{SockaddrIn, getpeername, getsockname};
 use tokio::io::AsyncWriteExt;

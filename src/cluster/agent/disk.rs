@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_transport::timer::Pulse;
 use tokio::sync::watch;
 

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use lockstep_image::cache;
 use lockstep_image::roots::{RootId, Roots};
 use lockstep_machine::machine::root_index;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use tokio::time::Instant;
 
 use super::reconciler::Origin;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_hypervisor::host::exit_report::write_atomically;
 use lockstep_hypervisor::net::user::entry::{Entry, Hosts, Open};
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_transport::timer::Pulse;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

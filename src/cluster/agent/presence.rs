@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use lockstep_arbiter::ensemble::PATIENCE;
 use lockstep_arbiter::zookeeper::Sessions;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_transport::timer::Pulse;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;

@@ -19,7 +19,7 @@ use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::host::events::{self, Event};
 use lockstep_hypervisor::output::wait::Wait;
 use lockstep_machine::os::clock::{boot_clock_ns, wall_clock_ns};
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_store::space::{self, reclaim::Reclaimer};
 use lockstep_transport::timer::Pulse;
 use tokio::sync::{mpsc, watch};

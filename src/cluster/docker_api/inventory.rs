@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_machine::os::clock::wall_clock_ns;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -24,7 +24,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_hypervisor::net::user::docker::Server;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use tokio::sync::Semaphore;
 
 use self::inventory::Inventory;

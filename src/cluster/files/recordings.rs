@@ -11,7 +11,7 @@ use lockstep_hypervisor::files::replace;
 use lockstep_hypervisor::keeper::directory::{self, Name};
 use lockstep_hypervisor::output::progress_bar;
 use lockstep_machine::log::file::LogReader;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 
 use super::{Directory, images};
 use crate::files;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::{LogNodeStatus, LogStatus, Status};
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_store::chain::config::NodeId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};

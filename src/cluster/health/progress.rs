@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::{GuestState, Status};
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use nix::libc;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;

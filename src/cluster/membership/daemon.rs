@@ -11,7 +11,7 @@ use anyhow::Context;
 use lockstep_arbiter::uri::OWN_CLUSTER;
 use lockstep_hypervisor::output::messages;
 use lockstep_hypervisor::output::wait::{self, Wait};
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_transport::roster::{self, Kind, Member, Roster, SeatState};
 use lockstep_transport::timer::Pulse;
 use tokio::net::TcpListener;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use lockstep_hypervisor::output::{print, wait};
 use lockstep_hypervisor::process::runtime;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_transport::roster::{self, Kind};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};

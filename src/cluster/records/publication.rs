@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use lockstep_arbiter::ensemble::Server;
 use lockstep_arbiter::zookeeper::{Session, Sessions};
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};

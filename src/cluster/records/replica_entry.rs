@@ -6,7 +6,7 @@ use std::sync::Arc;
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_hypervisor::host::control::{HostControl, Summary};
 use lockstep_hypervisor::status::Role;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_replication::phase::Phase;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;

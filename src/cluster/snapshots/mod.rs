@@ -25,7 +25,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use futures_util::future::join_all;
 use lockstep_arbiter::zookeeper::Sessions;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_store::catalogue::{Catalogue, Known};
 use lockstep_store::chain::message::{Consistency, Refusal};
 use lockstep_store::chain::snapshots::{Snapshot as VolumeSnapshot, SnapshotError};

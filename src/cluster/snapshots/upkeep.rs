@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_image::roots::RootId;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_store::catalogue::Catalogue;
 use lockstep_store::link;
 #[cfg(feature = "store")]

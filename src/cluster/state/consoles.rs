@@ -9,7 +9,7 @@ use lockstep_arbiter::ensemble::despite_election;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_hypervisor::control::local_vms;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use tokio::sync::watch;
 
 use super::View;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::Status;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use lockstep_arbiter::ensemble::{PATIENCE, Server};
 use lockstep_arbiter::zookeeper::{Session, Sessions};
 use lockstep_machine::os::clock::boot_clock_ns;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};

@@ -10,7 +10,7 @@ pub use crate::console_port::DialError;
 use crate::console_port::wire::{Ended, Refusal, Start, WireError};
 use crate::status::Role;
 use lockstep_machine::machine::interface::Stream;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -7,7 +7,7 @@ use super::client::Timing;
 use crate::console_port::wire::{self, Attach, Attached, ClientMessage, Purpose, Reader, ServerMessage};
 use crate::console_port::{DialError, open};
 use crate::status::Role;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_transport::Stream;
 use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::mpsc;

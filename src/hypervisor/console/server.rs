@@ -25,7 +25,7 @@ use crate::status::Role;
 use crate::status::Status;
 use crate::status::details::Details;
 use lockstep_machine::machine::Backend;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_transport::accept::{Acceptor, with_write_timeout};
 use lockstep_transport::{Listener, Stranger, Stream};
 use std::io;

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use lockstep_machine::os::task::AnyFuture;
+use lockstep_os::task::AnyFuture;
 use lockstep_transport::Stream;
 use lockstep_transport::accept::TimedWriter;
 use tokio::io::{ReadHalf, WriteHalf};

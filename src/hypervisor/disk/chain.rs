@@ -25,7 +25,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use lockstep_arbiter::catalogue;
 use lockstep_machine::machine::blocks::SECTOR;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_store::catalogue::{Catalogue, CatalogueError, Known, Owner as Entry, Writer as LastWriter};
 use lockstep_store::chain::message::Refusal;
 use lockstep_store::client::{ChainVolume, refusal};

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use lockstep_machine::machine::blocks::{Operation, Outcome};
 use lockstep_machine::os::clock::boot_clock_ns;
-use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
-use lockstep_machine::os::priority::set_realtime_priority;
+use lockstep_os::confinement::{ThreadKind, confine_thread};
+use lockstep_os::priority::set_realtime_priority;
 use tokio::sync::Notify;
 
 use super::copy::ToCopy;

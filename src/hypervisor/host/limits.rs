@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 use caps::{CapSet, Capability};
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_machine::machine::{Backend, process, vcpu};
-use lockstep_machine::os::confinement::{self, ThreadKind};
+use lockstep_os::confinement::{self, ThreadKind};
 use nix::sys::prctl;
 use nix::sys::statfs::statfs;
 use nix::unistd::{self, AccessFlags, Gid, Uid, User};

@@ -17,7 +17,7 @@ use lockstep_machine::log::codec::Encoder;
 use lockstep_machine::machine::divergence::{Divergence, possible_cause};
 use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::os::host_events::HostEvents;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_replication::{Identity, Pairing, Settings, StopReason};
 
 use super::arbiter_client::{ArbiterClient, Times};

@@ -7,7 +7,7 @@ use lockstep_machine::any::AnyMachine;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{EndReason, Halt};
 use lockstep_machine::os::host_events::HostEvents;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_replication::message::Operation;
 use lockstep_replication::output_gate::Protection;
 use lockstep_replication::phase::Phase;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::thread::{self, JoinHandle};
 
-use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
 use lockstep_machine::os::kick::{self, KICK};
-use lockstep_machine::os::priority::set_ordinary_priority;
+use lockstep_os::confinement::{ThreadKind, confine_thread};
+use lockstep_os::priority::set_ordinary_priority;
 use nix::sys::pthread::pthread_kill;
 
 /// A running vCPU thread.

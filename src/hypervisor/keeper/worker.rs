@@ -9,7 +9,7 @@ use lockstep_machine::log::file::LogWriter;
 use lockstep_machine::machine::Machine;
 use lockstep_machine::machine::pages::Pages;
 use lockstep_machine::machine::snapshot::Boot;
-use lockstep_machine::os::priority::set_ordinary_priority;
+use lockstep_os::priority::set_ordinary_priority;
 
 use super::directory::{self, Name};
 use super::snapshots::{Changes, Snapshots};

@@ -10,7 +10,7 @@ use lockstep_machine::log::file::{LogError, LogReader, LogWriter, StateFrame};
 use lockstep_machine::machine::pages::Pages;
 use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::machine::{Machine, Revision, Tracking};
-use lockstep_machine::os::priority::set_ordinary_priority;
+use lockstep_os::priority::set_ordinary_priority;
 use tokio::sync::mpsc;
 
 use super::VmHandle;

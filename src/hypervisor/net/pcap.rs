@@ -11,8 +11,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
-use lockstep_machine::os::priority::set_ordinary_priority;
+use lockstep_os::confinement::{ThreadKind, confine_thread};
+use lockstep_os::priority::set_ordinary_priority;
 
 use super::NetError;
 

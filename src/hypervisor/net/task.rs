@@ -161,7 +161,7 @@ mod tests {
     use std::time::Duration;
 
     use lockstep_machine::machine::packets::Packets;
-    use lockstep_machine::os::task::{self, Runtime};
+    use lockstep_os::task::{self, Runtime};
     use lockstep_replication::output_gate::{Gated, Protection};
 
     use super::*;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use nix::sys::signal::Signal;
 
 use super::report::{Row, Target};

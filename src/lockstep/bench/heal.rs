@@ -11,7 +11,7 @@ use lockstep_cluster::records::Host;
 use lockstep_cluster::state::{Condition, View};
 use lockstep_hypervisor::console::client::{Client, Options, What};
 use lockstep_hypervisor::console_port::wire::Start;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use nix::sys::signal::Signal;
 use tokio::task::JoinHandle;
 

@@ -46,7 +46,7 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 use lockstep_hypervisor::process;
-use lockstep_machine::os::task::Runtime;
+use lockstep_os::task::Runtime;
 use report::Row;
 use tokio::sync::watch;
 

@@ -12,7 +12,7 @@ use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use lockstep_arbiter::catalogue;
 use lockstep_kernels::random::Random;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_store::catalogue::{Known, VolumeRecord};
 use lockstep_store::chain::client::FIRST_OTHER_ID;
 use lockstep_store::chain::message::{Consistency, Request, Wish};

@@ -18,7 +18,7 @@ use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::units;
 use lockstep_machine::machine::Backend;
 use lockstep_machine::machine::{cpuid, vcpu};
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_store::space::usage::bytes_below;
 use lockstep_store::space::{self, Kind, Limits};
 use nix::unistd::User;

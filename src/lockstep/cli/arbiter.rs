@@ -22,7 +22,7 @@ use lockstep_hypervisor::files::create_private_directory;
 use lockstep_hypervisor::output::{messages, wait};
 use lockstep_hypervisor::process::raise_descriptor_limit;
 use lockstep_hypervisor::units;
-use lockstep_machine::os::task::{self, AnyFuture, Runtime};
+use lockstep_os::task::{self, AnyFuture, Runtime};
 use nix::unistd::User;
 use tokio::sync::watch;
 

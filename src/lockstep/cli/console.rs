@@ -18,7 +18,7 @@ use lockstep_hypervisor::output::wait::Wait;
 use lockstep_hypervisor::process::{self, Signals, runtime};
 use lockstep_hypervisor::{output, units};
 use lockstep_machine::machine::interface::Stream;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use nix::time::{ClockId, clock_gettime};
 use serde_json::json;
 use tokio::io::{AsyncWrite, AsyncWriteExt};

@@ -13,7 +13,7 @@ use lockstep_hypervisor::debug::server::{self, Server};
 use lockstep_hypervisor::debug::session::Choice;
 use lockstep_machine::machine::interface::Halt;
 use lockstep_machine::machine::root_image;
-use lockstep_machine::os::confinement::allow_all_calls;
+use lockstep_os::confinement::allow_all_calls;
 use nix::sys::signal::{SIGINT, SIGQUIT, SaFlags, SigAction, SigHandler, SigSet, sigaction};
 
 use super::args::recording::RecordingArgs;

@@ -11,7 +11,7 @@ use lockstep_cluster::lookup::Access;
 use lockstep_hypervisor::net::user::entry::{self, Entry};
 use lockstep_hypervisor::net::user::publish::{Ports, Scope};
 use lockstep_hypervisor::process::{Signals, raise_descriptor_limit, runtime};
-use lockstep_machine::os::confinement::{self, ThreadKind};
+use lockstep_os::confinement::{self, ThreadKind};
 
 use super::args::cluster::ClusterArgs;
 use super::args::hosts::Hosts;

@@ -25,7 +25,7 @@ use lockstep_machine::machine::interface::Halt;
 use lockstep_machine::machine::root_image;
 use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::machine::system_calls::CallNames;
-use lockstep_machine::os::confinement::allow_all_calls;
+use lockstep_os::confinement::allow_all_calls;
 
 use super::args::limits::LimitArgs;
 use super::args::overwrite::Overwrite;

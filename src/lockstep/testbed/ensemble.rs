@@ -8,7 +8,7 @@ use std::thread;
 
 use anyhow::{Context, bail, ensure};
 use lockstep_cluster::health::versions;
-use lockstep_machine::os::task::Runtime;
+use lockstep_os::task::Runtime;
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrIn, bind, getsockname, setsockopt, socket, sockopt::ReuseAddr,
 };

@@ -36,7 +36,8 @@ pub(crate) fn with_program<T>(other: &Path, work: impl FnOnce() -> T) -> T {
     result
 }
 
-/// The program `lockstep`. For a test, it is the one that Cargo has built beside the test's program.
+/// The program `lockstep`. For a test, it is the one in the variable `LOCKSTEP`, or else the one that Cargo has built
+/// beside the test's program.
 pub fn program() -> PathBuf {
     if let Some(other) = OTHER_PROGRAM.with_borrow(Clone::clone) {
         return other;
@@ -44,7 +45,9 @@ pub fn program() -> PathBuf {
     // The kernel's name for this program also works where its path cannot be read.
     let Ok(this) = std::env::current_exe() else { return "/proc/self/exe".into() };
     match this.parent() {
-        Some(directory) if directory.ends_with("deps") => directory.with_file_name("lockstep"),
+        Some(directory) if directory.ends_with("deps") => {
+            std::env::var_os("LOCKSTEP").map_or_else(|| directory.with_file_name("lockstep"), PathBuf::from)
+        }
         _ if IS_THE_PROGRAM.load(Relaxed) => {
             // If an upgrade has replaced the file, a demo or a benchmark goes on with its own version.
             if this.exists() { this } else { format!("/proc/{}/exe", std::process::id()).into() }

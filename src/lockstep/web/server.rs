@@ -17,7 +17,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use lockstep_arbiter::names::unescape;
 use lockstep_hypervisor::control::commands;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_transport::accept::Acceptor;
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};

@@ -1,9 +1,9 @@
-//! The machine's link to the host: clocks, host events, thread priorities and limits.
+//! The machine's link to the host: clocks and host events.
 #![allow(clippy::disallowed_methods, reason = "this module connects lockstep with the host")]
 
 pub mod clock;
-pub mod confinement;
 pub mod host_events;
 pub mod kick;
-pub mod priority;
-pub mod task;
+
+#[doc(hidden)]
+pub use lockstep_os::{confinement, priority, task};

@@ -20,9 +20,9 @@ use super::state::End;
 use super::vcpu::Vcpu;
 use crate::machine::memory::Memory;
 use crate::machine::vcpu::{self, Exit, KvmError, Vm, failed};
-use crate::os::confinement::{ThreadKind, confine_thread};
 use crate::os::kick::{self, KICK};
-use crate::os::priority::set_ordinary_priority;
+use lockstep_os::confinement::{ThreadKind, confine_thread};
+use lockstep_os::priority::set_ordinary_priority;
 
 /// How often a processor that waits for room in the console looks again.
 const CONSOLE_PATIENCE: Duration = Duration::from_millis(1);

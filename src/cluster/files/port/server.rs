@@ -11,7 +11,7 @@ use std::time::UNIX_EPOCH;
 use lockstep_image::cache;
 use lockstep_image::roots::{RootId, Roots};
 use lockstep_machine::machine::root_index;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_store::space::FileSystem;
 use lockstep_store::space::usage::FileSystemUsage;
 use lockstep_store::wire::{self, FrameError};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lockstep_abi::exec::{Header, Kind, PAYLOAD_MAX, SESSIONS_MAX, SETUP_MAX, Settings};
 use lockstep_machine::machine::interface::Stream;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;

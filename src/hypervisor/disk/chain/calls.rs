@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lockstep_arbiter::ensemble::Io;
 use lockstep_machine::os::clock::boot_clock_ns;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_store::nbd::remote::Unreachable;
 
 use super::lock;

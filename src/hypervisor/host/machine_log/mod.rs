@@ -23,7 +23,7 @@ use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_machine::log::file::LogWriter;
 use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::os::clock::wall_clock_ns;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_replication::ReleaseOn;
 use lockstep_store::catalogue::Known;
 use lockstep_store::machine_log::client::{Fenced, LogAccess, LogState, MachineLog, Progress};

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use lockstep_machine::log::codec::CUT;
 use lockstep_machine::log::file::LogReader;
 use lockstep_machine::log::frame::{self, FrameKind};
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use lockstep_store::machine_log::archive::Archive;
 use lockstep_store::machine_log::client::LogAccess;
 use lockstep_store::machine_log::snapshots::{ArchivedSnapshot, SnapshotRecord};

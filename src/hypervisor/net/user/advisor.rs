@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use lockstep_inet::Advice;
 use lockstep_machine::machine::packets::Packets;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use tokio::task::JoinSet;
 
 use super::packet::{self, Ip, TCP};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use lockstep_inet::{Error, Id, Stack};
-use lockstep_machine::os::task::AnyFuture;
+use lockstep_os::task::AnyFuture;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::peer::Socket;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use lockstep_inet::Protocol;
 use lockstep_machine::machine::packets::Packets;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use tokio::io::Interest;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::watch;

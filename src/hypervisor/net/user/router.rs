@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockstep_machine::machine::packets::Packets;
-use lockstep_machine::os::task::{self, AnyFuture};
+use lockstep_os::task::{self, AnyFuture};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};

@@ -4,8 +4,8 @@
 use std::io;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
-use lockstep_machine::os::task::Runtime;
+use lockstep_os::confinement::{ThreadKind, confine_thread};
+use lockstep_os::task::Runtime;
 use tokio::sync::watch;
 
 use super::entry::{Entry, Hosts};

@@ -515,7 +515,7 @@ mod tests {
         port.switch.configure(net.card("db"), &net.arguments()).unwrap();
         port.switch.neighbours.send_replace(Some(Arc::new(Neighbours::of("db", db, &all))));
         port.go_live(lockstep_replication::output_gate::Protection::Unprotected);
-        let runtime = lockstep_machine::os::task::Runtime::single_threaded().unwrap();
+        let runtime = lockstep_os::task::Runtime::single_threaded().unwrap();
         let arrives = |vm: &str, tunnel: Ipv4Addr, from: Ipv4Addr, to: Ipv4Addr| {
             let mut packets = Packets::new();
             packet::push_reset(

@@ -9,7 +9,7 @@ use lockstep_abi::cpu::host;
 use lockstep_machine::machine::cpu::Level;
 use lockstep_machine::machine::vcpu::{self, KvmError, Vcpu};
 use lockstep_machine::machine::{Backend, cpuid, memory, processors};
-use lockstep_machine::os::priority::set_realtime_priority;
+use lockstep_os::priority::set_realtime_priority;
 use lockstep_transport::KeysError;
 use nix::libc;
 

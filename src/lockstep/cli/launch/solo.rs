@@ -28,8 +28,8 @@ use lockstep_machine::any::AnyMachine;
 use lockstep_machine::log::file::LogReader;
 use lockstep_machine::machine::interface::EndReason;
 use lockstep_machine::machine::{Tracking, root_image};
-use lockstep_machine::os::priority::set_realtime_priority;
-use lockstep_machine::os::task;
+use lockstep_os::priority::set_realtime_priority;
+use lockstep_os::task;
 use lockstep_transport::Service;
 
 use super::background;

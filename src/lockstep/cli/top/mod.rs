@@ -22,7 +22,7 @@ use lockstep_cluster::state::watcher::{Following, ViewResult};
 use lockstep_cluster::state::{View, reader};
 use lockstep_hypervisor::process::{Signals, runtime};
 use lockstep_hypervisor::units;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use ratatui::crossterm::event::{self, Event, KeyEvent, KeyEventKind};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};

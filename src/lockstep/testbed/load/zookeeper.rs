@@ -12,7 +12,7 @@ use lockstep_ensemble::tree::acl;
 use lockstep_ensemble::wire::jute::{Reader, Write};
 use lockstep_ensemble::wire::request::op;
 use lockstep_ensemble::wire::stat::write_acl;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;

@@ -12,8 +12,8 @@ use lockstep_abi::time::RECENT_NS;
 
 use super::{Delay, HostEvents, State};
 use crate::machine::execution_point::ExecutionPoint;
-use crate::os::confinement::{ThreadKind, confine_thread};
-use crate::os::priority::set_realtime_priority;
+use lockstep_os::confinement::{ThreadKind, confine_thread};
+use lockstep_os::priority::set_realtime_priority;
 
 // All times are nanoseconds.
 

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use lockstep_machine::machine::packets::Packets;
-use lockstep_machine::os::task;
+use lockstep_os::task;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;

@@ -4,10 +4,15 @@
 //! After a newer generation has changed the image, no older host finds that it may change it. The host with the newest
 //! generation gets the image if it is not stopped.
 //!
-//! This is a stateright model of the real code, with the simulated directory in `versioned_file/mod.rs`. The time
+//! This is a stateright model of the real code, with the simulated directory in `versioned_file.rs`. The time
 //! between the check and the change is not part of the model: see `docs/guide/disks.md`.
+#![allow(clippy::disallowed_methods, reason = "tests use the host's clock")]
 
-use crate::versioned_file::{self, Calls, Files, How, InjectedBug, Result_};
+#[path = "../../arbiter/tests/interleavings/versioned_file.rs"]
+#[allow(dead_code, reason = "the register's tests use the rest")]
+mod versioned_file;
+
+use crate::versioned_file::{Calls, Files, How, InjectedBug, Result_};
 use lockstep_hypervisor::disk::fence::{Fences, Raised};
 use lockstep_hypervisor::disk::metadata::{ImageMetadata, ImageRole};
 use lockstep_hypervisor::disk::spec::Mode;
