@@ -16,16 +16,16 @@ use lockstep::testbed::ensemble::{Arbiters, Kind, Port, Settings};
 use lockstep::testbed::process::Process;
 use lockstep_ensemble::net::Tcp;
 use nix::sys::signal::Signal;
-use support::{Random, background, count_from, eventually, seed};
+use support::{Random, background, count_from, eventually, lockstep_path, seed};
 use workload::client::Client;
 use workload::history::History;
 
-const LOCKSTEP: &str = env!("CARGO_BIN_EXE_lockstep");
 const CLIENTS: usize = 4;
 
 /// The state of the group as one arbiter reports it.
 fn group(peer: &str) -> Option<serde_json::Value> {
-    let asked = Command::new(LOCKSTEP).args(["arbiter", "members", peer, "--json"]).output().expect("it can be asked");
+    let asked =
+        Command::new(lockstep_path()).args(["arbiter", "members", peer, "--json"]).output().expect("it can be asked");
     asked.status.success().then(|| serde_json::from_slice(&asked.stdout).expect("JSON"))
 }
 
@@ -103,7 +103,7 @@ impl Fire {
         let others: Vec<String> =
             (0..self.arbiters.count()).map(|index| format!("{}={}", index + 1, self.arbiters.peer(index))).collect();
         let peers = format!("{},9={}", others.join(","), peer.address());
-        let mut command = Command::new(LOCKSTEP);
+        let mut command = Command::new(lockstep_path());
         command.args(["arbiter", "--id", "9", "--peers", &peers, "--client", &client.address(), "--join", "--data"]);
         command.arg(directory.path().join("data"));
         let fourth = Process::start("fourth arbiter", command, None).unwrap();
@@ -112,7 +112,7 @@ impl Fire {
         self.gets_on("clients of four arbiters");
         eventually("the fourth member goes", || {
             let removing =
-                Command::new(LOCKSTEP).args(["arbiter", "remove", &at, "9"]).output().expect("it can be asked");
+                Command::new(lockstep_path()).args(["arbiter", "remove", &at, "9"]).output().expect("it can be asked");
             removing.status.success().then_some(())
         });
         eventually("the group is as before", || (voters(&at)?.len() == 3).then_some(()));
@@ -140,7 +140,7 @@ fn a_leader_that_removes_itself_says_so_before_it_ends() {
     let mut arbiters = Arbiters::start_with(Kind::Lockstep, 3, settings, |_| None).unwrap();
     let leader = arbiters.leader().unwrap();
     let words = ["arbiter", "remove", &arbiters.peer(leader), &(leader + 1).to_string()];
-    let removed = Command::new(LOCKSTEP).args(words).output().expect("it can be asked");
+    let removed = Command::new(lockstep_path()).args(words).output().expect("it can be asked");
     assert!(removed.status.success(), "{removed:?}");
     assert!(arbiters.member(leader).ends().unwrap().success());
 }

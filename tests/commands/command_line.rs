@@ -11,11 +11,9 @@ use lockstep::log::frame::{self, FrameKind};
 use lockstep::replication::message::{Envelope, Head, Hello, Kind, Message, Refusal, Role};
 use lockstep::replication::{Identity, Settings};
 use lockstep::testbed::process::Process;
-use support::recording;
 use support::recording::image::image;
 use support::recording::process::{lockstep, path, spawn, start, text};
-
-use crate::LOCKSTEP;
+use support::{lockstep_path, recording};
 
 /// Checks that `output` has one error line that contains every text in `says`.
 fn assert_one_line(output: &Output, says: &[&str]) {
@@ -207,7 +205,7 @@ fn a_host_without_kvm_says_so_when_it_is_asked_for() {
             "-c",
             "! [ -e /dev/kvm ] || mount --bind /dev/null /dev/kvm && exec \"$@\"",
             "sh",
-            LOCKSTEP,
+            lockstep_path(),
         ]);
         command.args(arguments).args(["--backend", "kvm"]);
         assert_one_line(&spawn(command).output().unwrap(), &["/dev/kvm"]);

@@ -16,6 +16,7 @@ mod console_wire;
 mod divergence;
 mod documentation;
 mod dokuwiki;
+mod features;
 mod gitea;
 mod guides;
 mod health;
@@ -41,6 +42,3 @@ mod test_tools;
 mod versions;
 mod visitors;
 mod wordpress;
-
-/// The program under test.
-const LOCKSTEP: &str = env!("CARGO_BIN_EXE_lockstep");

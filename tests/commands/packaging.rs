@@ -7,17 +7,17 @@ use std::path::Path;
 use std::process::Command;
 
 use lockstep::cli;
+use support::lockstep_path;
 
 use crate::documentation::pages_named_in;
 
-const LOCKSTEP: &str = env!("CARGO_BIN_EXE_lockstep");
 const UNITS: [&str; 4] = ["arbiter", "arbiter-data", "agent", "cluster"];
 
 #[test]
 fn an_installation_is_whole() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut install = Command::new("packaging/install");
-    let output = install.env("DESTDIR", directory.path()).env("PROGRAM", LOCKSTEP).output().expect("it runs");
+    let output = install.env("DESTDIR", directory.path()).env("PROGRAM", lockstep_path()).output().expect("it runs");
     assert!(output.status.success(), "{output:?}");
     let read = |file: &str| {
         let path = directory.path().join(file);
@@ -57,7 +57,8 @@ fn the_debian_package_works_outside_the_checkout() {
         String::from_utf8(output.stdout).expect("UTF-8")
     };
     let mut build = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/debian"));
-    let package = succeed(build.arg(directory.path()).env("PROGRAM", LOCKSTEP).env("DPKG_DEB_COMPRESSOR_TYPE", "none"));
+    let package =
+        succeed(build.arg(directory.path()).env("PROGRAM", lockstep_path()).env("DPKG_DEB_COMPRESSOR_TYPE", "none"));
     let install = || {
         let mut dpkg = Command::new("dpkg");
         dpkg.arg("--root").arg(&root).args(["--log=/dev/null", "--force-depends", "--force-script-chrootless"]);
@@ -108,7 +109,7 @@ fn an_arbiter_s_user_gets_its_directory_and_nothing_else() {
     let directory = tempfile::tempdir().expect("a directory");
     let (data, other) = (directory.path().join("arbiter-1"), directory.path().join("of-the-agent"));
     let prepare = |user: &str| {
-        let mut arbiter = Command::new(LOCKSTEP);
+        let mut arbiter = Command::new(lockstep_path());
         arbiter.args(["arbiter", "--id", "1", "--peers", "1=127.0.0.1:7710", "--prepare-for", user, "--data"]);
         arbiter.arg(&data).output().expect("it runs")
     };
@@ -130,7 +131,8 @@ fn a_file_of_options_counts_less_than_the_command_line() {
     let file = directory.path().join("options.toml");
     let run = |text: &str, arguments: &[&str]| {
         fs::write(&file, text).expect("a file");
-        let output = Command::new(LOCKSTEP).arg("--config").arg(&file).args(arguments).output().expect("it runs");
+        let output =
+            Command::new(lockstep_path()).arg("--config").arg(&file).args(arguments).output().expect("it runs");
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
     // An invalid value is used, so that the error shows which setting had priority.

@@ -9,10 +9,8 @@ use std::process::{Child, Command, Output, Stdio};
 
 use lockstep::testbed::ensemble::Port;
 use nix::sys::signal::Signal;
-use support::eventually;
 use support::recording::process::{self, lockstep, path, spawn, text};
-
-use crate::LOCKSTEP;
+use support::{eventually, lockstep_path};
 
 /// Runs `lockstep` with this input.
 fn piped(arguments: &[&str], input: &[u8]) -> Output {
@@ -24,7 +22,7 @@ fn piped(arguments: &[&str], input: &[u8]) -> Output {
 }
 
 fn start(arguments: &[&str], stdin: Stdio) -> Child {
-    let mut command = Command::new(LOCKSTEP);
+    let mut command = Command::new(lockstep_path());
     command.args(arguments).stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped());
     command.spawn().expect("lockstep starts")
 }
@@ -138,7 +136,7 @@ fn a_full_disk_is_blamed_on_the_output() {
     for arguments in [&["log", path(&log)][..], &["replay", path(&log)], &["replay", "--show", path(&log)], &["--help"]]
     {
         let full = File::options().write(true).open("/dev/full").expect("a full device");
-        let output = Command::new(LOCKSTEP).args(arguments).stdout(full).output().expect("it runs");
+        let output = Command::new(lockstep_path()).args(arguments).stdout(full).output().expect("it runs");
         let told = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(1), "{arguments:?}: {told}");
         assert!(told.starts_with("lockstep: cannot write to standard output: No space left"), "{arguments:?}: {told}");
@@ -152,7 +150,7 @@ fn every_signal_ends_a_recording_in_an_orderly_way() {
         let log = directory.path().join(signal.as_str());
         let mut command = Command::new("env");
         // These tests may run under `nohup`, which ignores SIGHUP. The recording would inherit that.
-        command.args(["--default-signal=HUP", LOCKSTEP]);
+        command.args(["--default-signal=HUP", lockstep_path()]);
         command.args(["record", "--detached", "--guest", "ticker", "--log", path(&log)]);
         let recorder = spawn(command);
         eventually("the recording", || std::fs::metadata(&log).is_ok_and(|log| log.len() > 0).then_some(()));
@@ -197,7 +195,7 @@ fn a_signal_ends_a_process_that_hangs() {
 #[test]
 fn nohup_outlives_its_terminal() {
     let mut command = Command::new("nohup");
-    command.args([LOCKSTEP, "run", "--detached", "--guest", "ticker"]);
+    command.args([lockstep_path(), "run", "--detached", "--guest", "ticker"]);
     let guest = spawn(command);
     guest.hears("that it runs", |line| line.contains("runs detached").then_some(())).unwrap();
     let mask = |status: &str, name: &str| {
@@ -236,7 +234,7 @@ fn a_killed_backup_leaves_nothing_behind() {
     let temporary = directory.path().join("tmp");
     std::fs::create_dir(&temporary).expect("a directory");
     let start = |arguments: &[&str]| {
-        let mut command = Command::new(LOCKSTEP);
+        let mut command = Command::new(lockstep_path());
         command.args(arguments).args(["--name", "vm", "--control", "127.0.0.1:0", "--arbiter", path(directory.path())]);
         command.env("TMPDIR", &temporary);
         spawn(command)
@@ -258,7 +256,7 @@ fn a_killed_backup_leaves_nothing_behind() {
 fn a_demo_that_is_stopped_cleans_up() {
     let temporary = tempfile::tempdir().expect("a directory");
     let is_empty = || std::fs::read_dir(temporary.path()).expect("a directory").next().is_none();
-    let mut command = Command::new(LOCKSTEP);
+    let mut command = Command::new(lockstep_path());
     command.args(["demo", "--count", "10000"]).env("TMPDIR", temporary.path());
     let process = spawn(command);
     eventually("its directory", || (!is_empty()).then_some(()));
@@ -321,7 +319,7 @@ fn a_name_that_only_this_host_understands_is_refused() {
     ] {
         let mut command = Command::new("unshare");
         let script = "mount --bind \"$0\" /etc/hosts && exec \"$@\"";
-        command.args(["--mount", "sh", "-c", script, path(&hosts), LOCKSTEP]).args(arguments);
+        command.args(["--mount", "sh", "-c", script, path(&hosts), lockstep_path()]).args(arguments);
         let output = spawn(command).output().unwrap();
         let told = text(&output);
         assert_eq!(output.status.code(), Some(1), "{told}");

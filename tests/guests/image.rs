@@ -10,10 +10,11 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use lockstep::testbed::agents::Agents;
 use lockstep::testbed::process;
+use support::lockstep_path;
 use tar::{Builder, EntryType, Header};
 
 fn lockstep(arguments: &[&Path]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep"));
+    let mut command = Command::new(lockstep_path());
     // Without these variables, no image is cached on this host.
     command.args(arguments).env_remove("HOME").env_remove("XDG_CACHE_HOME");
     command.stdin(Stdio::null()).output().expect("lockstep runs")

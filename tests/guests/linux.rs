@@ -12,14 +12,14 @@ use lockstep::console::wire::{self, ClientMessage};
 use lockstep::log::file::LogReader;
 use lockstep::testbed::process::Process;
 use nix::sys::signal::Signal;
-use support::eventually;
 use support::pair::{Pair, Setup};
+use support::{eventually, lockstep_path};
 
 /// Debian's static busybox, which contains a shell and its tools.
 const BUSYBOX: &str = "/bin/busybox";
 
 fn lockstep(arguments: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep"));
+    let mut command = Command::new(lockstep_path());
     // Use an empty cache of images, so that the tests do not depend on this host's.
     command.env("XDG_CACHE_HOME", std::env::temp_dir().join(format!("lockstep-linux-{}", std::process::id())));
     command.args(arguments).stdin(Stdio::null()).output().expect("lockstep runs")
@@ -102,7 +102,7 @@ fn a_program_of_this_host_needs_no_image() {
     fs::write(directory.path().join("words"), "one\ntwo\n").unwrap();
     let cache = tempfile::tempdir().unwrap();
     let lockstep = |arguments: &[&str]| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep"));
+        let mut command = Command::new(lockstep_path());
         command.args(arguments).current_dir(&directory).env("XDG_CACHE_HOME", cache.path());
         command.env("COLOUR", "blue").stdin(Stdio::null()).output().expect("lockstep runs")
     };
@@ -120,7 +120,7 @@ fn a_program_of_this_host_needs_no_image() {
 fn a_file_is_added_before_a_program_of_its_name() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("test"), "mine\n").unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep"));
+    let mut command = Command::new(lockstep_path());
     command.args(["run", "--add", "test", "--", BUSYBOX, "sh", "-c", "cat test"]).current_dir(&directory);
     // Files in a home directory are only included if they are named.
     command.env("HOME", directory.path()).stdin(Stdio::null());
@@ -222,7 +222,7 @@ fn a_machine_that_ends_at_the_end_of_its_grace_counts_as_stopped() {
 fn a_host_that_says_nothing_has_not_stopped_its_machine() {
     let directory = tempfile::tempdir().unwrap();
     let (host, address) = started(&image(directory.path()), DEAF);
-    let mut stop = Command::new(env!("CARGO_BIN_EXE_lockstep"));
+    let mut stop = Command::new(lockstep_path());
     let stop = stop.args(["stop", "--grace", "1", &address]).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut stop = stop.spawn().unwrap();
     let asked = BufReader::new(stop.stdout.as_mut().unwrap()).lines().next();

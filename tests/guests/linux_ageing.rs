@@ -7,14 +7,14 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-const LOCKSTEP: &str = env!("CARGO_BIN_EXE_lockstep");
+use support::lockstep_path;
 
 /// The command that runs a program with the least memory, and with an empty volume at `/data`.
 fn guest(directory: &Path, code: &str, options: &[&str]) -> Command {
     let image = support::linux::compiled_image(directory, &[include_str!("programs/ageing/prelude.h"), code].concat());
     let format = "-q -t ext4 -b 4096 -N 20000 disk 128M".split(' ');
     assert!(Command::new("/usr/sbin/mke2fs").args(format).current_dir(directory).output().unwrap().status.success());
-    let mut command = Command::new(LOCKSTEP);
+    let mut command = Command::new(lockstep_path());
     command.args(["run", "--memory", "272", "--disk", "disk", "--root", &image]).args(options);
     command.args(["--", "/program"]).current_dir(directory).stdin(Stdio::null());
     command
@@ -83,9 +83,9 @@ fn timers_of_the_wall_clock_follow_its_step_after_a_pause() {
     for line in BufReader::new(running.stdout.take().unwrap()).lines() {
         println!("{}", line.unwrap());
         // The program gives the verdict, and may end before `resume` has its answer.
-        Command::new(LOCKSTEP).args(["pause", &control]).status().unwrap();
+        Command::new(lockstep_path()).args(["pause", &control]).status().unwrap();
         std::thread::sleep(Duration::from_secs(2));
-        Command::new(LOCKSTEP).args(["resume", &control]).status().unwrap();
+        Command::new(lockstep_path()).args(["resume", &control]).status().unwrap();
     }
     assert!(running.wait().unwrap().success());
 }
@@ -115,7 +115,7 @@ fn long_a_stalled_disk_with_a_full_queue_is_neither_an_error_nor_a_deadlock() {
         { read ready; fsfreeze -f data; trap 'fsfreeze -u data' EXIT; echo; sleep 5; } <output |
             XDG_DATA_HOME=$PWD/data "$@" -- /program 1<>output"#;
     let mut run = Command::new("unshare");
-    run.args(["-m", "bash", "-ec", script, "bash", LOCKSTEP, "run", "--memory", "300", "--root", &image]);
+    run.args(["-m", "bash", "-ec", script, "bash", lockstep_path(), "run", "--memory", "300", "--root", &image]);
     run.args((0..100).map(|number| format!("--volume=v{number}:/v/{number}:size=16M")));
     let output = run.current_dir(&directory).output().unwrap();
     assert!(output.status.success(), "{}: {}", output.status, String::from_utf8_lossy(&output.stderr));

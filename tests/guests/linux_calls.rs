@@ -11,6 +11,7 @@ use std::process::{Command, Stdio};
 
 use lockstep::testbed::process::{Process, lockstep};
 use lockstep::testbed::site::Site;
+use support::lockstep_path;
 
 const CALLS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/guests/calls");
 
@@ -43,7 +44,7 @@ fn system_calls_answer_as_on_linux() {
         fs::write(&reference, output(Command::new("./calls").arg("work").current_dir(at))).unwrap();
     }
     let linux = fs::read_to_string(&reference).unwrap();
-    let mut lockstep = Command::new(env!("CARGO_BIN_EXE_lockstep"));
+    let mut lockstep = Command::new(lockstep_path());
     lockstep.current_dir(at).env("XDG_CACHE_HOME", at.join("cache"));
     let guest = output(lockstep.args(["run", "--", "./calls", "work"]));
     let pairs = linux.lines().zip(guest.lines()).filter(|(linux, guest)| linux != guest);

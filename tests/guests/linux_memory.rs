@@ -8,10 +8,9 @@ use std::process::{Command, Stdio};
 use lockstep::testbed::eventually;
 use lockstep::testbed::pair::{Host, words};
 use lockstep::testbed::process::Process;
+use support::lockstep_path;
 use support::pair::{Pair, Setup};
 use tempfile::TempDir;
-
-const LOCKSTEP: &str = env!("CARGO_BIN_EXE_lockstep");
 
 /// Runs a command in the directory, and returns its standard output and its standard error.
 fn run(directory: &TempDir, program: &str, arguments: &str) -> [String; 2] {
@@ -28,15 +27,15 @@ fn files() -> TempDir {
     fs::create_dir(directory.path().join("root")).unwrap();
     fs::write(directory.path().join("memory.c"), include_str!("programs/memory.c")).unwrap();
     run(&directory, "gcc", "-O1 -static -o root/memory memory.c");
-    run(&directory, LOCKSTEP, "image make root.img root");
+    run(&directory, lockstep_path(), "image make root.img root");
     directory
 }
 
 /// Records a guest with the least memory, and replays it. Returns what the recording has printed.
 fn record(directory: &TempDir, guest: &str) -> [String; 2] {
     let options = "--overwrite --log log --digest-interval 500 --root root.img --memory 272";
-    let said = run(directory, LOCKSTEP, &format!("record {options} {guest}"));
-    let [result, _] = run(directory, LOCKSTEP, "replay log --root root.img");
+    let said = run(directory, lockstep_path(), &format!("record {options} {guest}"));
+    let [result, _] = run(directory, lockstep_path(), "replay log --root root.img");
     assert!(result.starts_with("equivalent"), "{result}");
     said
 }
@@ -56,7 +55,7 @@ fn a_program_on_a_volume_maps_a_file_that_is_larger_than_memory() {
     (0..8).for_each(|gib| large.write_all_at(format!("{gib} ").as_bytes(), gib << 30).unwrap());
     run(&directory, "/usr/sbin/mke2fs", "-q -t ext4 -d root disk 64M");
     assert_eq!(record(&directory, "--disk disk -- /data/memory volume")[0], "0 1 2 3 4 5 6 7 w 2 \n");
-    assert_eq!(run(&directory, LOCKSTEP, "run --root root.img --disk disk -- /memory word")[0], "w \n");
+    assert_eq!(run(&directory, lockstep_path(), "run --root root.img --disk disk -- /memory word")[0], "w \n");
 }
 
 #[test]
@@ -83,8 +82,8 @@ fn digests_and_preemptions_are_the_same_without_the_dirty_log() {
     let directory = files();
     for keep in ["", "--keep-last 5s --recordings kept "] {
         let record = "record --overwrite --log log --digest-interval 100 --root root.img --memory 272";
-        assert_eq!(run(&directory, LOCKSTEP, &format!("{record} {keep}-- /memory churn"))[0], "90 1\n");
-        let [result, _] = run(&directory, LOCKSTEP, "replay log --root root.img");
+        assert_eq!(run(&directory, lockstep_path(), &format!("{record} {keep}-- /memory churn"))[0], "90 1\n");
+        let [result, _] = run(&directory, lockstep_path(), "replay log --root root.img");
         assert!(result.starts_with("equivalent"), "{result}");
     }
 }
@@ -148,7 +147,11 @@ fn a_program_with_fixed_addresses_has_all_of_the_small_code_model() {
         );
         let directory = tempfile::tempdir().unwrap();
         let image = support::linux::compiled_image(directory.path(), &code);
-        Command::new(LOCKSTEP).args(["run", "--root", &image, "--", "/program"]).stdin(Stdio::null()).output().unwrap()
+        Command::new(lockstep_path())
+            .args(["run", "--root", &image, "--", "/program"])
+            .stdin(Stdio::null())
+            .output()
+            .unwrap()
     };
     let (fits, collides) = (run_with(2020), run_with(2035));
     assert!(fits.status.success(), "{fits:?}");
@@ -163,7 +166,7 @@ fn one_function_that_is_too_large_to_rewrite_runs_unchanged() {
         directory.path(),
         r#"int main(int n) { if (!n) asm(".fill 9 << 20, 4, 0xc0ff0074"); }"#,
     );
-    let [_, reported] = run(&directory, LOCKSTEP, "run --root image --memory 272 -- /program");
+    let [_, reported] = run(&directory, lockstep_path(), "run --root image --memory 272 -- /program");
     assert!(reported.contains("runs unchanged: too little memory to rewrite it"), "{reported}");
 }
 
@@ -174,7 +177,7 @@ fn a_program_is_rewritten_in_eight_times_its_size() {
     let code = r#"asm(".rept 8704; .cfi_startproc; .rept 256; .octa 0x01c6834800000001c081480774ff8548; .endr; ret;"
         ".cfi_endproc; .endr"); int main(void) { return !__builtin_ia32_rdtsc(); }"#;
     support::linux::compiled_image(directory.path(), code);
-    let [_, reported] = run(&directory, LOCKSTEP, "run --root image --memory 272 -- /program");
+    let [_, reported] = run(&directory, lockstep_path(), "run --root image --memory 272 -- /program");
     assert!(!reported.contains("rewrit"), "{reported}");
 }
 
@@ -194,15 +197,16 @@ fn an_image_brings_its_rewritten_programs() {
             printf("%lu %lu", hash, info.freeram * info.mem_unit >> 20);
         }"#;
     support::linux::compiled_image(directory.path(), code);
-    run(&directory, LOCKSTEP, "image make --rewrite rewritten root");
+    run(&directory, lockstep_path(), "image make --rewrite rewritten root");
     let [plain, rewritten] = ["image", "rewritten"].map(|image| {
-        let [said, _] = run(&directory, LOCKSTEP, &format!("record --log {image}.log --root {image} -- /program"));
+        let [said, _] =
+            run(&directory, lockstep_path(), &format!("record --log {image}.log --root {image} -- /program"));
         Vec::from_iter(said.split(' ').map(|number| number.trim().parse::<u64>().unwrap()))
     });
     assert_eq!(plain[0], rewritten[0], "the same patches");
     assert!(rewritten[1] >= plain[1] + 7, "the patched pages take no memory: {plain:?} {rewritten:?}");
     std::fs::remove_file(directory.path().join("image")).unwrap();
     for log in ["image", "rewritten"] {
-        run(&directory, LOCKSTEP, &format!("replay {log}.log --root rewritten"));
+        run(&directory, lockstep_path(), &format!("replay {log}.log --root rewritten"));
     }
 }

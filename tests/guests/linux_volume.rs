@@ -6,6 +6,8 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use support::lockstep_path;
+
 /// Debian's static busybox, which contains a shell and its tools.
 const BUSYBOX: &str = "/bin/busybox";
 
@@ -26,15 +28,13 @@ fn succeed(directory: &Path, command: &str, arguments: &[&str]) -> String {
     text(&output.stdout)
 }
 
-const LOCKSTEP: &str = env!("CARGO_BIN_EXE_lockstep");
-
 /// A directory with a root image, `root.img`, and an empty ext4 file system of this size, `disk.img`.
 fn files(mebibytes: u64) -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
     let at = directory.path();
     fs::create_dir_all(at.join("root/bin")).unwrap();
     fs::copy(BUSYBOX, at.join("root/bin/busybox")).expect("busybox-static is installed");
-    succeed(at, LOCKSTEP, &["image", "make", "root.img", "root"]);
+    succeed(at, lockstep_path(), &["image", "make", "root.img", "root"]);
     disk(at, "disk.img", mebibytes);
     directory
 }
@@ -73,7 +73,7 @@ fn what_was_synced_survives_the_host_and_the_cache_of_its_disk() {
     for seed in 1..=4 {
         // Unflushed data is lost when the process is killed.
         let disk = format!("disk.img,faults=seed:{seed}+volatile");
-        let mut host = Command::new(LOCKSTEP)
+        let mut host = Command::new(lockstep_path())
             .args(script(&["run"], &disk, COUNT))
             .current_dir(&directory)
             .stdin(Stdio::null())
@@ -105,7 +105,7 @@ fn a_replaced_or_rewritten_file_is_not_empty_after_a_power_failure() {
     const EDIT: &str = "b=/bin/busybox; cd /data; echo old >renamed; echo old >truncated; $b sync
         $b sed -i s/old/new/ renamed; echo new >truncated; echo row >table; $b sync table; echo done; $b sleep 999";
     let directory = files(16);
-    let mut host = Command::new(LOCKSTEP);
+    let mut host = Command::new(lockstep_path());
     host.args(script(&["run"], "disk.img,faults=seed:1+volatile", EDIT)).current_dir(&directory);
     let mut host = host.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
     let said = BufReader::new(host.stdout.as_mut().unwrap()).lines().next();
@@ -113,7 +113,7 @@ fn a_replaced_or_rewritten_file_is_not_empty_after_a_power_failure() {
     host.wait().unwrap();
     assert_eq!(said.unwrap().unwrap(), "done");
     let read = script(&["run"], "disk.img", "/bin/busybox cat /data/renamed /data/truncated");
-    assert_eq!(succeed(directory.path(), LOCKSTEP, &read), "new\nnew\n");
+    assert_eq!(succeed(directory.path(), lockstep_path(), &read), "new\nnew\n");
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn fsync_fails_if_and_only_if_data_or_journal_were_not_written() {
     for seed in 1..=4 {
         disk(at, &format!("{seed}.img"), 64);
         let faulty = format!("{seed}.img,cache=writeback,faults=seed:{seed}+full:0.03");
-        let said = text(&run(at, LOCKSTEP, &script(&["run"], &faulty, WRITE)).stdout);
+        let said = text(&run(at, lockstep_path(), &script(&["run"], &faulty, WRITE)).stdout);
         run(at, "/usr/sbin/e2fsck", &["-E", "journal_only", "-y", &format!("{seed}.img")]);
         let files: Vec<&str> = said.lines().filter_map(|line| line.strip_prefix("synced ")).collect();
         for file in &files {
@@ -157,13 +157,13 @@ fn a_full_volume_refuses_writes_keeps_what_it_has_and_replays() {
     let directory = files(16);
     let at = directory.path();
     let record = ["record", "--digest-interval", "20", "--log", "x.log"];
-    let said = succeed(at, LOCKSTEP, &script(&record, "disk.img", FILL));
+    let said = succeed(at, lockstep_path(), &script(&record, "disk.img", FILL));
     assert_eq!(said, "No space left on device\nrefused\nkept\n589824 small\nchanged\nkept\n");
     // The guest has ended normally, so no recovery is needed.
     succeed(at, "/usr/sbin/e2fsck", &["-f", "-n", "disk.img"]);
     assert_eq!(succeed(at, "/usr/sbin/debugfs", &["-R", "cat /d/kept", "disk.img"]), "changed\n");
 
-    let result = succeed(at, LOCKSTEP, &["replay", "--root", "root.img", "x.log"]);
+    let result = succeed(at, lockstep_path(), &["replay", "--root", "root.img", "x.log"]);
     assert!(result.starts_with("equivalent") && !result.contains(" 0 digests"), "{result}");
 }
 
@@ -181,7 +181,7 @@ fn each_image_of_a_disk_is_a_volume_of_its_own() {
     disk(at, "third.img", 12);
     let images = "disk.img,also=second.img,also=third.img";
     let command = ["run", "--volume", "/data", "--volume", "/logs"];
-    let said = succeed(at, LOCKSTEP, &script(&command, images, SCRIPT));
+    let said = succeed(at, lockstep_path(), &script(&command, images, SCRIPT));
     let (files, mounted) = said.split_once("Filesystem on\n").expect("df has a heading");
     assert_eq!(files, "Invalid cross-device link\none\n");
     assert_eq!(mounted, "tmpfs /\ntmpfs /dev\next4 /data\next4 /logs\next4 /data3\n2\n");
@@ -192,7 +192,7 @@ fn each_image_of_a_disk_is_a_volume_of_its_own() {
         assert_eq!(succeed(at, "/usr/sbin/debugfs", &["-R", &format!("cat /{file}"), image]), contents);
     }
     let one_too_many = [&command[..], &["--volume", "/more"]].concat();
-    let refused = run(at, LOCKSTEP, &script(&one_too_many, "disk.img,also=second.img", "echo started"));
+    let refused = run(at, lockstep_path(), &script(&one_too_many, "disk.img,also=second.img", "echo started"));
     assert!(!refused.status.success() && text(&refused.stderr).contains("--volume /more"), "{refused:?}");
 }
 
@@ -200,7 +200,7 @@ fn each_image_of_a_disk_is_a_volume_of_its_own() {
 fn a_disk_without_a_file_system_is_refused_by_name() {
     let directory = files(16);
     fs::write(directory.path().join("disk.img"), vec![0; 1 << 20]).unwrap();
-    let output = run(directory.path(), LOCKSTEP, &script(&["run"], "disk.img", "echo started"));
+    let output = run(directory.path(), lockstep_path(), &script(&["run"], "disk.img", "echo started"));
     assert_eq!(output.status.code(), Some(126), "{}", text(&output.stderr));
     assert!(text(&output.stderr).contains("mke2fs"), "{}", text(&output.stderr));
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use lockstep::testbed::process::Process;
-use support::eventually;
+use support::{eventually, lockstep_path};
 use tar::{Builder, EntryType, Header};
 
 /// A directory with the root image `root.img`, in which `/var/db` belongs to user 999.
@@ -41,7 +41,7 @@ fn files() -> tempfile::TempDir {
 }
 
 fn lockstep(directory: &Path, words: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep"));
+    let mut command = Command::new(lockstep_path());
     command.args(words.split(' ')).current_dir(directory).env("XDG_DATA_HOME", directory).stdin(Stdio::null());
     command
 }

@@ -5,8 +5,8 @@
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use support::count_from;
 use support::linux::postgres_program;
+use support::{count_from, lockstep_path};
 
 /// Records a command and replays it. `beside` are other programs that it needs.
 #[track_caller]
@@ -14,7 +14,7 @@ fn works(command: &[&str], beside: &[&str]) {
     let directory = tempfile::tempdir().expect("a directory");
     let log = directory.path().join("program.log").display().to_string();
     let lockstep = |arguments: &[&str]| -> Output {
-        let mut lockstep = Command::new(env!("CARGO_BIN_EXE_lockstep"));
+        let mut lockstep = Command::new(lockstep_path());
         lockstep.args(arguments).env("XDG_CACHE_HOME", directory.path()).stdin(Stdio::null());
         lockstep.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/guests/programs"));
         lockstep.output().expect("lockstep can be started")

@@ -37,6 +37,3 @@ mod virtio_blk_errors;
 mod virtio_blk_misuse;
 mod virtio_misuse;
 mod virtio_net;
-
-/// The program under test.
-const LOCKSTEP: &str = env!("CARGO_BIN_EXE_lockstep");

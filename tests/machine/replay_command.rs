@@ -12,11 +12,9 @@ use lockstep::machine::revision::Revision;
 use lockstep::machine::snapshot::Boot;
 use lockstep::machine::{cpuid, vcpu};
 use nix::sys::signal::Signal;
-use support::eventually;
 use support::recording::machine::{Recording, boot, digests, read_log, record, write_log};
 use support::recording::process::{lockstep, path, spawn, start, text};
-
-use crate::LOCKSTEP;
+use support::{eventually, lockstep_path};
 
 fn json(output: &std::process::Output) -> serde_json::Value {
     serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {}", text(output)))
@@ -46,7 +44,7 @@ fn another_process_replays_it() {
     assert_eq!(told.lines().nth(1), Some("the guest ended with code 0"), "{}", text(&output));
 
     let mut command = Command::new("setarch");
-    command.args(["--addr-no-randomize", LOCKSTEP, "replay", "--json", path(&file)]);
+    command.args(["--addr-no-randomize", lockstep_path(), "replay", "--json", path(&file)]);
     let output = spawn(command).output().unwrap();
     assert!(output.status.success(), "{}", text(&output));
     let told = json(&output);

@@ -11,7 +11,7 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::Signal;
 use support::load::{Job, Load};
 use support::pair::{Pair, Setup};
-use support::{Random, seed};
+use support::{Random, lockstep_path, seed};
 
 /// The arbiter's status on both hosts, when it is as wanted.
 #[track_caller]
@@ -28,7 +28,7 @@ fn lost(arbiter: &ArbiterStatus) -> bool {
 }
 
 fn lockstep(arguments: &[&str]) -> (bool, String) {
-    let output = Command::new(env!("CARGO_BIN_EXE_lockstep")).args(arguments).output().expect("lockstep starts");
+    let output = Command::new(lockstep_path()).args(arguments).output().expect("lockstep starts");
     let text = [output.stdout, output.stderr].concat();
     (output.status.success(), String::from_utf8(text).expect("it says text"))
 }

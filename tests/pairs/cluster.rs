@@ -21,7 +21,7 @@ use serde_json::Value;
 use support::background;
 use support::load::{Job, Load};
 use support::pair::{Pair, Setup};
-use support::{Random, eventually, seed};
+use support::{Random, eventually, lockstep_path, seed};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use zookeeper_client as zk;
@@ -95,7 +95,7 @@ impl Ensemble {
 
     /// Runs `lockstep` for this cluster.
     fn lockstep(&self, arguments: &[&str]) -> Output {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep"));
+        let mut command = Command::new(lockstep_path());
         command.args(arguments).env("LOCKSTEP_ARBITER", self.uri());
         command.output().unwrap()
     }

@@ -3,7 +3,7 @@
 
 use std::process::{Command, Stdio};
 
-const LOCKSTEP: &str = env!("CARGO_BIN_EXE_lockstep");
+use support::lockstep_path;
 
 /// The last `count` numbers in the line that begins with `label`.
 #[track_caller]
@@ -21,7 +21,7 @@ fn clients_keep_their_connections_when_the_host_is_killed() {
     // The demo starts its own program, under whatever name a user has given it.
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let renamed = directory.path().join("renamed");
-    std::fs::hard_link(LOCKSTEP, &renamed).unwrap();
+    std::fs::hard_link(lockstep_path(), &renamed).unwrap();
     let demo = Command::new(renamed)
         .args(["demo", "--net", "--seconds", "1", "--clients", "6"])
         .stdin(Stdio::null())

@@ -16,9 +16,7 @@ use lockstep::testbed::process::Process;
 use support::disk_pair::{self, DISKS, DiskPair, Disks};
 use support::pair::Setup;
 use support::recording::machine::read_log;
-use support::{Random, count_from, eventually, seed};
-
-use crate::LOCKSTEP;
+use support::{Random, count_from, eventually, lockstep_path, seed};
 
 fn stress_test(seed: u64) -> Setup {
     Setup::of(&format!("disk operations=0 report=200 size=8388608 overlap=1 faults=1 depth=32 seed={seed}"))
@@ -143,7 +141,7 @@ fn a_full_file_system_is_an_error_in_the_log_and_replays_without_the_image() {
         }
     }
     assert!(failed > 10 && done > 100, "{failed} requests failed, {done} did not");
-    let output = Command::new(LOCKSTEP).args(["replay", "--json"]).arg(&log).output().expect("it starts");
+    let output = Command::new(lockstep_path()).args(["replay", "--json"]).arg(&log).output().expect("it starts");
     let told: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     assert!(told["equivalent"] == true && told["complete"] == true, "{told}");
     println!("{failed} requests failed of {} on a full file system; {} digests equal", failed + done, told["digests"]);

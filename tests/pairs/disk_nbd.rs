@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU16, Ordering::SeqCst};
 use support::console::reports;
 use support::disk_pair::{DiskPair, Disks, image};
 use support::pair::Setup;
-use support::{eventually, seed};
+use support::{eventually, lockstep_path, seed};
 use tempfile::TempDir;
 
 /// An image in a directory, and a server for it that is killed at the end.
@@ -124,7 +124,7 @@ fn the_example_in_the_documentation_runs() {
         .replace("nbdkit", &format!("nbdkit --port {port} --pidfile pid"))
         .replace("127.0.0.1", &format!("127.0.0.1:{port}"));
     let directory = directory();
-    let bin = Path::new(env!("CARGO_BIN_EXE_lockstep")).parent().expect("a directory");
+    let bin = Path::new(lockstep_path()).parent().expect("a directory");
     let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap_or_default());
     let mut shell = Command::new("sh");
     shell.args(["-c", &format!("{script}\nkill $(cat pid)")]).current_dir(&directory).env("PATH", path);

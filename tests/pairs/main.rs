@@ -55,6 +55,3 @@ mod two_hosts;
 mod verified;
 mod vm_names;
 mod web_page;
-
-/// The program under test.
-const LOCKSTEP: &str = env!("CARGO_BIN_EXE_lockstep");

@@ -18,9 +18,7 @@ use support::net::start;
 use support::pair::Setup;
 use support::recording;
 use support::recording::machine::{read_log, write_log};
-use support::{Random, count_from, eventually, seed};
-
-use crate::LOCKSTEP;
+use support::{Random, count_from, eventually, lockstep_path, seed};
 
 /// A running recording.
 struct Recorder {
@@ -66,7 +64,7 @@ impl Recorder {
     #[track_caller]
     fn stop(mut self) {
         let console = self.side.address("console").unwrap();
-        start(&self.site.host(0), &[LOCKSTEP, "stop", &console]).succeeds().unwrap();
+        start(&self.site.host(0), &[lockstep_path(), "stop", &console]).succeeds().unwrap();
         self.side.ends().unwrap();
         let said = self.side.said();
         assert!(said.iter().any(|line| line.contains("recorded ")), "{said:?}");
@@ -91,7 +89,7 @@ fn replays(log: &Path, what: &str) {
     }
     let length = std::fs::metadata(log).expect("the log").len();
     let begun = Instant::now();
-    let output = std::process::Command::new(LOCKSTEP)
+    let output = std::process::Command::new(lockstep_path())
         .args(["replay", "--json", "--root", &redis_image()])
         .arg(log)
         .output()
@@ -233,6 +231,6 @@ fn another_packet_is_another_execution() {
     }
     *batch = changed;
     write_log(&log, &boot, &entries);
-    let output = std::process::Command::new(LOCKSTEP).arg("replay").arg(&log).output().expect("it starts");
+    let output = std::process::Command::new(lockstep_path()).arg("replay").arg(&log).output().expect("it starts");
     assert_eq!(output.status.code(), Some(3), "{}", String::from_utf8_lossy(&output.stdout));
 }

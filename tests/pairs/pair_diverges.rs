@@ -18,7 +18,7 @@ use lockstep::testbed::process::{Process, lockstep};
 use lockstep::testbed::proxy::{Carrier, Proxy};
 use lockstep::testbed::store::Store;
 use support::console::{Console, reports, status};
-use support::eventually;
+use support::{eventually, lockstep_path};
 
 /// The index of the changed output.
 const FORGED: u64 = 12;
@@ -118,7 +118,7 @@ fn a_backup_that_diverges_stops_and_keeps_the_log_and_the_primary_goes_on() {
     let (backup, client) = diverges(&vm, &primary, || ());
     backup.hears("what differs", |line| line.contains("diverged at entry").then_some(())).unwrap();
     let log = backup.hears("where the log is", |line| Some(line.split_once("lockstep replay ")?.1.to_owned())).unwrap();
-    let replayed = Command::new(env!("CARGO_BIN_EXE_lockstep")).args(["replay", &log]).output().expect("lockstep");
+    let replayed = Command::new(lockstep_path()).args(["replay", &log]).output().expect("lockstep");
     assert_eq!(replayed.status.code(), Some(3), "{replayed:?}");
     assert!(String::from_utf8_lossy(&replayed.stdout).starts_with("diverged at entry "), "{replayed:?}");
     std::fs::remove_file(&log).expect("the log was kept");
@@ -139,6 +139,6 @@ fn a_backup_that_diverges_stops_and_keeps_the_log_and_the_primary_goes_on() {
         });
         client.type_bytes(format!("{line}\r").as_bytes());
         client.shows(&format!("{line} sum="));
-        assert!(Command::new(env!("CARGO_BIN_EXE_lockstep")).args(["switch", at]).status().unwrap().success());
+        assert!(Command::new(lockstep_path()).args(["switch", at]).status().unwrap().success());
     }
 }

@@ -15,7 +15,7 @@ use nix::pty::{Winsize, openpty};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::termios::{LocalFlags, tcgetattr};
 use nix::unistd::Pid;
-use support::eventually;
+use support::{eventually, lockstep_path};
 
 /// `lockstep top` on a terminal of 80 columns and 24 lines.
 struct Top {
@@ -41,7 +41,7 @@ impl Top {
         let end = || terminal.try_clone().expect("a handle");
         // These tests may run under `nohup`, which ignores SIGHUP. The program would inherit that.
         let mut command = Command::new("env");
-        command.args(["--default-signal=HUP", env!("CARGO_BIN_EXE_lockstep")]);
+        command.args(["--default-signal=HUP", lockstep_path()]);
         command.args(["top", "--every", "100", "--arbiter", uri]).env("TERM", "xterm-256color");
         command.stdin(end()).stdout(end()).stderr(end());
         // SAFETY: between fork and exec, this makes two system calls that do not touch the parent's memory.

@@ -38,6 +38,7 @@ pub mod relay;
 pub mod web;
 
 use std::path::PathBuf;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use lockstep::os::task::Runtime;
@@ -48,6 +49,12 @@ use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 
 /// The longest time that a test waits for an expected event.
 pub const PATIENCE: Duration = testbed::PATIENCE;
+
+/// The program under test, as text for command lines.
+pub fn lockstep_path() -> &'static str {
+    static PATH: LazyLock<PathBuf> = LazyLock::new(testbed::process::program);
+    PATH.to_str().expect("its path is text")
+}
 
 /// Waits until `look` returns a value.
 #[track_caller]

@@ -1,6 +1,6 @@
 //! Asks cargo for the packages and test programs of both workspaces, and builds the programs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -9,6 +9,9 @@ use serde_json::Value;
 
 /// The suite of all libraries' own tests.
 pub const UNIT: &str = "unit";
+
+/// The option with which cargo builds those.
+const LIB: &str = "--lib";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Workspace {
@@ -78,7 +81,7 @@ impl Program {
         let (suite, prefix, option) = match target["kind"][0].as_str() {
             Some("test") => (name, String::new(), format!("--test={name}")),
             Some(kind @ ("bin" | "example" | "bench")) => (UNIT, of_crate, format!("--{kind}={name}")),
-            _ => (UNIT, of_crate, "--lib".into()),
+            _ => (UNIT, of_crate, LIB.into()),
         };
         Program { suite: suite.into(), prefix, source: text(target, "src_path").into(), option }
     }
@@ -120,25 +123,32 @@ pub fn packages() -> anyhow::Result<Vec<Package>> {
     Ok(packages)
 }
 
-/// Builds programs of one workspace. Returns the executable for each root module.
-pub fn build(
-    workspace: Workspace,
-    packages: &[Package],
-    programs: &[&Program],
-) -> anyhow::Result<BTreeMap<PathBuf, PathBuf>> {
-    let mut options = Vec::from_iter(programs.iter().map(|program| program.option.as_str()));
-    options.sort_unstable();
-    options.dedup();
-    let mut cargo = workspace.cargo("test");
-    // With fewer packages, the dependencies would get other features, and be compiled again.
-    cargo.args(["--workspace", "--no-run", "--message-format=json-render-diagnostics"]).args(options);
-    // `--lib` overrides `test = false`, and the guest's runtime cannot be linked with tests.
-    let untested = packages.iter().filter(|it| it.workspace == workspace && it.programs.is_empty());
-    cargo.args(untested.flat_map(|it| ["--exclude", &it.name]));
-    let messages = output(&mut cargo)?;
+/// The artifacts of a command of cargo that are programs.
+fn executables(cargo: &mut Command) -> anyhow::Result<Vec<Value>> {
+    let messages = output(cargo.arg("--message-format=json-render-diagnostics"))?;
     let messages = messages.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    let built = messages.filter(|it| it["profile"]["test"] == true && it["executable"].is_string());
-    Ok(built.map(|it| (text(&it["target"], "src_path").into(), text(&it, "executable").into())).collect())
+    Ok(messages.filter(|it| it["executable"].is_string()).collect())
+}
+
+/// Builds programs of one workspace, and no others. Returns the executable for each root module.
+pub fn build(workspace: Workspace, programs: &[(&Package, &Program)]) -> anyhow::Result<BTreeMap<PathBuf, PathBuf>> {
+    // `--lib` applies to all packages of a command, so those whose libraries' tests are not wanted need another one.
+    let wants_library = |package: &Package| programs.iter().any(|(of, it)| of.name == package.name && it.option == LIB);
+    let (with, without): (Vec<_>, Vec<_>) = programs.iter().copied().partition(|(package, _)| wants_library(package));
+    let mut built = BTreeMap::new();
+    for programs in [without, with].into_iter().filter(|programs| !programs.is_empty()) {
+        let options = programs.iter().flat_map(|(of, it)| [format!("--package={}", of.name), it.option.clone()]);
+        let artifacts = executables(workspace.cargo("test").arg("--no-run").args(BTreeSet::from_iter(options)))?;
+        let tests = artifacts.iter().filter(|it| it["profile"]["test"] == true);
+        built.extend(tests.map(|it| (text(&it["target"], "src_path").into(), text(it, "executable").into())));
+    }
+    Ok(built)
+}
+
+/// Builds the root package's program as it is released.
+pub fn build_release() -> anyhow::Result<PathBuf> {
+    let artifacts = executables(Workspace::Host.cargo("build").args(["--release", "--bins"]))?;
+    Ok(text(artifacts.first().context("the root package has no program")?, "executable").into())
 }
 
 /// The names of a program's tests, and whether each has `#[ignore]`.

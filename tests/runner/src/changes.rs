@@ -77,7 +77,7 @@ impl Changes {
             || self.packages.contains(&package.directory)
             || self.has_any(&package.dev_dependencies)
             || self.programs.contains(&program.source)
-            || self.has_docs && properties.reads_docs
+            || self.has_docs && properties.pages.is_some()
             || self.has_files && properties.reads_sources
     }
 

@@ -7,11 +7,15 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use crate::cargo::{Program, UNIT};
+use crate::passes::Passes;
 use crate::process::{Outcome, Running, Verdict};
 use crate::selection::{Reason, Test};
-use crate::tiers::Tier;
+use crate::tiers::{self, Tier};
 
 const SLOWEST_COUNT: usize = 10;
+
+/// Above this processor time, a test of CI needs a reason to be there.
+const COSTLY: Duration = Duration::from_secs(20);
 
 /// Of a failed test's output, only the end is printed.
 const MAX_PRINTED_BYTES: u64 = 32 << 10;
@@ -25,8 +29,11 @@ pub struct Report {
     ended: Vec<(Duration, String)>,
     passed: usize,
     failures: Vec<String>,
+    /// The lines of the tests that are costly, although the table does not say so.
+    costly: Vec<String>,
     /// The names in each suite. A program that was not built has `*`.
     left_out: BTreeMap<Reason, BTreeMap<String, Vec<String>>>,
+    pub passes: Option<Passes>,
 }
 
 impl Report {
@@ -38,8 +45,8 @@ impl Report {
         fs::create_dir_all(&directory)?;
         let mut table = File::create(directory.join("times.tsv"))?;
         writeln!(table, "suite\ttest\tresult\tstart\tseconds\tprocessor seconds")?;
-        let (ended, failures, left_out) = Default::default();
-        Ok(Report { directory, table, started: Instant::now(), ended, passed: 0, failures, left_out })
+        let (ended, failures, costly, left_out, passes) = Default::default();
+        Ok(Report { directory, table, started: Instant::now(), ended, passed: 0, failures, costly, left_out, passes })
     }
 
     pub fn log_of(&self, test: &Test) -> PathBuf {
@@ -71,6 +78,12 @@ impl Report {
         let result = if failure.is_none() { "ok" } else { "FAILED" };
         writeln!(self.table, "{suite}\t{name}\t{result}\t{start:.2}\t{elapsed:.2}\t{processor:.2}")?;
         let line = format!("{elapsed:7.1} s {processor:6.1} s CPU  {suite} {name}");
+        if let Some(passes) = &mut self.passes {
+            passes.add(suite, name, properties, result)?;
+        }
+        if outcome.processor_time > COSTLY && properties.tier <= Tier::Standard && !properties.is_costly {
+            self.costly.push(line.clone());
+        }
         let mut out = io::stdout().lock();
         writeln!(out, "{result:6}{line}")?;
         self.ended.push((if properties.is_idle { outcome.processor_time } else { outcome.elapsed }, line));
@@ -90,6 +103,13 @@ impl Report {
             writeln!(out, "\nthe slowest tests ({} has all times and outputs):", self.directory.display())?;
             self.ended.iter().rev().take(SLOWEST_COUNT).try_for_each(|(_, line)| writeln!(out, "{line}"))?;
         }
+        if !self.costly.is_empty() {
+            writeln!(out, "\nthese need the tier `release`, or `costly` and a reason, in {}:", tiers::PATH)?;
+            self.costly.iter().try_for_each(|line| writeln!(out, "{line}"))?;
+        }
+        if self.left_out.is_empty() && !self.ended.is_empty() {
+            writeln!(out, "nothing was left out")?;
+        }
         let mut count = 0;
         for (reason, suites) in &self.left_out {
             let mut parts = Vec::new();
@@ -106,26 +126,12 @@ impl Report {
                     parts.push(format!("{suite} ({})", names.len()));
                 }
             }
-            writeln!(out, "left out, because {}: {}", explain(*reason), parts.join(", "))?;
+            writeln!(out, "left out, because {}: {}", reason.explain(), parts.join(", "))?;
         }
         self.failures.iter().try_for_each(|failure| writeln!(out, "failed: {failure}"))?;
         let left_out = if count == 0 { String::new() } else { format!(", {count} left out") };
         writeln!(out, "{} passed, {} failed{left_out}", self.passed, self.failures.len())?;
         Ok(self.failures.is_empty())
-    }
-}
-
-fn explain(reason: Reason) -> &'static str {
-    match reason {
-        Reason::Unaffected => "the change cannot affect them",
-        Reason::Tier(Tier::Basic) => "`scripts/test` runs them",
-        Reason::Tier(Tier::Full) => "they need root, packages or more time (`scripts/test --all`)",
-        Reason::Tier(Tier::Ci) => "they are long (`scripts/test --all` or `--ci`)",
-        Reason::Tier(Tier::Long) => "they are too long for every commit (`scripts/test --long`)",
-        Reason::Ignored => "they are campaigns (`scripts/campaign`)",
-        Reason::NoKvm => "they need KVM",
-        Reason::NoXz => "there is no xz",
-        Reason::NoConda => "there is no micromamba to install MinIO, ntfy and Docker Compose",
     }
 }
 

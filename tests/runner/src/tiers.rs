@@ -1,5 +1,7 @@
 //! Reads `tests/tiers.txt`, which gives each test its properties.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context, bail};
 
 pub const PATH: &str = "tests/tiers.txt";
@@ -7,12 +9,15 @@ pub const PATH: &str = "tests/tiers.txt";
 /// The suite of the rows that define a shell command as a test.
 pub const SCRIPTS: &str = "scripts";
 
+/// What the property `docs` stands for if it names no pages.
+const ALL_PAGES: &str = "*.md,docs";
+
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Tier {
     Basic,
     #[default]
-    Full,
-    Ci,
+    Standard,
+    Release,
     Long,
 }
 
@@ -29,30 +34,44 @@ pub enum Need {
 pub struct Properties {
     pub tier: Tier,
     pub is_quick: bool,
+    pub is_promise: bool,
+    pub is_costly: bool,
+    pub is_optimized: bool,
     pub need: Option<Need>,
     pub is_idle: bool,
     pub is_first: bool,
     pub slots: Option<usize>,
     pub group: Option<String>,
     pub after: Option<String>,
-    pub reads_docs: bool,
+    /// The paths of the docs that it reads, with commas between them.
+    pub pages: Option<String>,
     pub reads_sources: bool,
 }
 
 impl Properties {
+    /// The quicker tiers never wait for a release build.
+    pub fn uses_release_build(&self) -> bool {
+        self.is_optimized && self.tier >= Tier::Release
+    }
+
     fn set(&mut self, word: &str) -> anyhow::Result<()> {
         match word.split_once('=').unwrap_or((word, "")) {
             ("basic", "") => self.tier = Tier::Basic,
-            ("full", "") => (self.tier, self.is_quick) = (Tier::Full, false),
-            ("ci", "") => (self.tier, self.is_quick) = (Tier::Ci, false),
-            ("long", "") => (self.tier, self.is_quick) = (Tier::Long, false),
+            ("standard", "") => self.tier = Tier::Standard,
+            ("release", "") => self.tier = Tier::Release,
+            ("long", "") => (self.tier, self.is_quick, self.is_promise) = (Tier::Long, false, false),
             ("quick", "") => self.is_quick = true,
+            ("not-quick", "") => self.is_quick = false,
+            ("promise", "") => self.is_promise = true,
+            ("costly", "") => self.is_costly = true,
+            ("optimized", "") => self.is_optimized = true,
             ("kvm", "") => self.need = Some(Need::Kvm),
             ("conda", "") => self.need = Some(Need::Conda),
             ("xz", "") => self.need = Some(Need::Xz),
             ("idle", "") => self.is_idle = true,
             ("first", "") => self.is_first = true,
-            ("docs", "") => self.reads_docs = true,
+            ("docs", "") => self.pages = Some(ALL_PAGES.into()),
+            ("docs", pages) => self.pages = Some(pages.into()),
             ("sources", "") => self.reads_sources = true,
             ("slots", count) => self.slots = Some(count.parse().with_context(|| format!("`{word}`"))?),
             ("group", name) if !name.is_empty() => self.group = Some(name.into()),
@@ -107,6 +126,11 @@ impl Table {
             properties.set(word).expect("`Row::parse` has checked it");
         }
         properties
+    }
+
+    /// All values of [`Properties::pages`].
+    pub fn pages(&self) -> BTreeSet<String> {
+        self.rows.iter().filter_map(|row| self.properties(&row.suite, &row.prefix).pages).collect()
     }
 
     /// All properties that tests can have whose names begin with `prefix`. They tell whether to build a program.

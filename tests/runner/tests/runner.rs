@@ -38,6 +38,10 @@ impl Project {
 
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
+        for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("LOCKSTEP")) {
+            command.env_remove(name);
+        }
+        command.env_remove("PROPTEST_CASES").env("XDG_CACHE_HOME", self.0.path().join("target/cache"));
         command.current_dir(&self.0).env("LOCKSTEP_BACKEND", "process");
         command.env_remove("CARGO_TARGET_DIR").env_remove("CARGO_BUILD_RUSTC_WORKSPACE_WRAPPER");
         command
@@ -64,18 +68,24 @@ impl Project {
     /// The names of the tests of a successful run.
     #[track_caller]
     fn passed(&self, arguments: &str) -> String {
-        let said = self.run(arguments, 0);
-        let lines = said.lines().filter(|line| line.starts_with("ok "));
-        let mut names = Vec::from_iter(lines.filter_map(|line| line.rsplit(' ').next()));
-        names.sort_unstable();
-        names.join(" ")
+        passed_in(&self.run(arguments, 0))
     }
+}
+
+fn passed_in(said: &str) -> String {
+    let lines = said.lines().filter(|line| line.starts_with("ok "));
+    let mut names = Vec::from_iter(lines.filter_map(|line| line.rsplit(' ').next()));
+    names.sort_unstable();
+    names.join(" ")
 }
 
 #[test]
 fn each_mode_runs_its_tiers() {
-    let project = Project::new("unit * basic\none * basic quick\none b full\none c ci\none d long\nscripts s $ true");
+    let tiers = "one * basic quick\none b standard not-quick\none c release not-quick promise\none d promise long";
+    let project = Project::new(&format!("unit * basic\n{tiers}\nscripts s $ true"));
     assert_eq!(project.passed("basic"), "a guest::own low::own root::own");
+    assert_eq!(project.passed("standard-but-basic"), "b e s");
+    assert_eq!(project.passed("standard"), "a b e guest::own low::own root::own s");
     assert_eq!(project.passed("all-but-basic"), "b c e s");
     assert_eq!(project.passed("all"), "a b c e guest::own low::own root::own s");
     assert_eq!(project.passed("quick"), "a");
@@ -84,11 +94,78 @@ fn each_mode_runs_its_tiers() {
 }
 
 #[test]
+fn a_crate_is_tested_without_those_that_use_it() {
+    let project = Project::new("unit * quick\none * quick\nscripts s quick $ true");
+    project.write("src/lib.rs", "no Rust");
+    assert_eq!(project.passed("crate low"), "low::own");
+    assert!(project.run("crate lwo", 1).contains("there is no crate `lwo`"));
+}
+
+#[test]
+fn only_long_tests_get_the_release_build() {
+    let tiers = "scripts short optimized $ [ -z \"$LOCKSTEP\" ]\nscripts long release optimized $ \"$LOCKSTEP\"";
+    let project = Project::new(tiers);
+    project.write("src/main.rs", "fn main() { assert!(!cfg!(debug_assertions)) }");
+    assert!(project.passed("standard").contains("short"));
+    assert!(!project.0.path().join("target/release").exists());
+    assert!(project.passed("all").contains("long"));
+}
+
+#[test]
+fn the_release_check_runs_what_has_not_passed_on_these_sources() {
+    let tiers = "one a docs=docs/guide\none b kvm\none c release\none d long\nscripts s release $ [ -e target/mended ]";
+    let project = Project::new(tiers);
+    let scripts = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts");
+    project.shell(&format!("mkdir scripts; cp {scripts}/release-check {scripts}/source-hash {scripts}/*.sh scripts"));
+    project.write(".gitignore", "target");
+    project.shell("git init -q");
+    let run = |mode: &str, rest: &str| {
+        let mut bash = project.command("bash");
+        let directory = bash.args(["-c", ". scripts/test-environment.sh; printf %s $passes"]).output().unwrap().stdout;
+        let said = project.runner(&format!("{mode} --passes {}{rest}", String::from_utf8(directory).unwrap())).output();
+        passed_in(&String::from_utf8(said.unwrap().stdout).unwrap())
+    };
+    let missing = |status: i32| {
+        let output = project.command("scripts/release-check").arg("--missing").output().unwrap();
+        assert_eq!(output.status.code(), Some(status), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    assert!(missing(1).contains("all of it is missing"));
+    assert!(!project.0.path().join("target").exists(), "it builds nothing");
+
+    assert_eq!(run("standard", ""), "a e guest::own low::own root::own");
+    assert_eq!(run("all", " --resume scripts"), "");
+    let said = missing(1);
+    assert!(said.starts_with("left out, because they need KVM: one b\nfailed: scripts s\nnot run: one c\n"), "{said}");
+    project.write("target/mended", "");
+    assert_eq!(run("all", " --resume"), "c s");
+    assert!(missing(0).contains("0 missing and 7 passed"));
+
+    project.write("docs/unread.md", "");
+    assert_eq!(run("all", " --resume"), "");
+    project.write("docs/guide/read.md", "");
+    assert!(missing(1).contains("not run: one a\nrelease-check: 1 missing"));
+    assert_eq!(run("all", " --resume"), "a");
+
+    // A later failure takes the pass back.
+    project.shell("rm target/mended");
+    run("all", "");
+    assert!(missing(1).contains("failed: scripts s\nrelease-check: 1 missing"));
+
+    project.write("low/src/new.rs", "");
+    assert!(missing(1).contains("all of it is missing"));
+    assert_eq!(run("all", " --resume"), "a c e guest::own low::own root::own");
+    assert!(project.run("all --passes target/passes --resume typo", 1).contains("begins with `typo`"));
+    let weakened = project.command("scripts/release-check").env("LOCKSTEP_ROUNDS", "1").output().unwrap();
+    assert!(String::from_utf8_lossy(&weakened.stderr).contains("LOCKSTEP_ROUNDS is set"), "{weakened:?}");
+}
+
+#[test]
 fn what_is_left_out_is_named_and_not_built() {
-    let project = Project::new("one * basic\none b kvm\none c full");
+    let project = Project::new("one * basic\none b kvm\none c standard");
     project.write("tests/two.rs", "no Rust");
     let said = project.run("basic", 0);
-    assert!(said.contains("(`scripts/test --all`): one (1), two (all), unit guest (all)"), "{said}");
+    assert!(said.contains("(`scripts/test --standard`): one (1), two (all), unit guest (all)"), "{said}");
     assert!(said.ends_with("they need KVM: one b\n2 passed, 0 failed, 2 left out\n"), "{said}");
     let times = fs::read_to_string(project.0.path().join("target/test-results/basic/times.tsv")).unwrap();
     assert!(times.contains("one\ta\tok\t") && times.contains("one\tc\tleft out"), "{times}");
