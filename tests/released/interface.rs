@@ -8,7 +8,7 @@ use clap::CommandFactory;
 use lockstep::cli::Cli;
 use lockstep::testbed::process;
 
-use crate::stored::{RELEASES, in_project};
+use crate::stored::{NEWEST, in_project};
 
 /// The words that the help of an option quotes and that it accepts. The help lists values only if there are no others.
 fn quoted_values(argument: &clap::Arg) -> Vec<String> {
@@ -37,7 +37,7 @@ fn add_accepted(command: &clap::Command, words: &str, items: &mut BTreeSet<Strin
 
 #[test]
 fn nothing_that_was_released_has_disappeared() {
-    let stored = RELEASES[RELEASES.len() - 1].unpack(None);
+    let stored = NEWEST.unpack(None);
     let mut survey = Command::new(in_project("tests/released/interface.py"));
     let released = in_project("tests/released/interface.txt");
     let output = survey.args([&process::program(), &stored.path(""), &released]).output().unwrap();

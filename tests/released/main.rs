@@ -3,7 +3,8 @@
 //! `COMMIT.tar.xz` has the files that a release wrote, `interface.txt` the interfaces of all releases, and `api.rs` the
 //! public Rust items of those from 0.3 on. `scripts/keep-release` adds a release; `writer` says what its files contain.
 //!
-//! `cluster` and `interface` need root and packages, and `emulated` needs QEMU. The others need only tar and xz.
+//! `cluster`, `interface` and `repository` need root and packages, and `emulated` needs QEMU. The others need only tar
+//! and xz.
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
 #[rustfmt::skip]
@@ -15,5 +16,6 @@ mod guests;
 mod interface;
 mod portable;
 mod records;
+mod repository;
 mod stored;
 mod versions;

@@ -19,21 +19,23 @@ pub struct Release {
     pub revision: Revision,
     /// Whether it had Linux programs, storage nodes and keys.
     pub has_store: bool,
-    /// Whether it had `lockstep cluster`.
-    pub has_roster: bool,
     /// Whether it had Compose, networks, times of output, and increments of snapshots.
     pub has_compose: bool,
 }
 
 /// All releases, the oldest first.
-pub const RELEASES: [Release; 6] = [
-    Release { number: "0.1", revision: Revision::V3, has_store: false, has_roster: false, has_compose: false },
-    Release { number: "0.2", revision: Revision::V4, has_store: true, has_roster: false, has_compose: false },
-    Release { number: "0.3", revision: Revision::V5, has_store: true, has_roster: true, has_compose: false },
-    Release { number: "0.4", revision: Revision::V5, has_store: true, has_roster: true, has_compose: true },
-    Release { number: "0.5", revision: Revision::V5, has_store: true, has_roster: true, has_compose: true },
-    Release { number: "0.6", revision: Revision::V6, has_store: true, has_roster: true, has_compose: true },
+pub const RELEASES: [Release; 7] = [
+    Release { number: "0.1", revision: Revision::V3, has_store: false, has_compose: false },
+    Release { number: "0.2", revision: Revision::V4, has_store: true, has_compose: false },
+    Release { number: "0.3", revision: Revision::V5, has_store: true, has_compose: false },
+    Release { number: "0.4", revision: Revision::V5, has_store: true, has_compose: true },
+    Release { number: "0.5", revision: Revision::V5, has_store: true, has_compose: true },
+    Release { number: "0.6", revision: Revision::V6, has_store: true, has_compose: true },
+    Release { number: "0.7", revision: Revision::V6, has_store: true, has_compose: true },
 ];
+
+/// The last of them.
+pub const NEWEST: Release = RELEASES[RELEASES.len() - 1];
 
 /// The files of the release with this number, and of each later one.
 pub fn stored_since(number: &str) -> impl Iterator<Item = Stored> {

@@ -30,7 +30,11 @@ impl Receiver {
     /// Starts one on the computers' router.
     pub fn beside(computers: &Computers) -> Self {
         computers.on_router(&format!("ip link set lo up; ip address replace {ADDRESS}/32 dev lo"));
-        let listener = computers.within_router(|| TcpListener::bind((ADDRESS, 0))).expect("a free port");
+        Self::on(computers.within_router(|| TcpListener::bind((ADDRESS, 0))).expect("a free port"))
+    }
+
+    /// Starts one on this socket.
+    pub fn on(listener: TcpListener) -> Self {
         let receiver = Receiver { address: listener.local_addr().expect("an address"), state: Arc::default() };
         let state = receiver.state.clone();
         std::thread::spawn(move || {
