@@ -13,6 +13,7 @@ mod upgrade_volume;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 use lockstep::testbed::pair::words;
 use lockstep::testbed::process::{Process, lockstep_at, program};
@@ -113,19 +114,29 @@ fn released() -> PathBuf {
     std::env::var_os("LOCKSTEP_RELEASED").expect("LOCKSTEP_RELEASED names the old program").into()
 }
 
+/// What a script of the project prints about release 0.6.
+fn of_release_0_6(script: &str) -> String {
+    let mut command = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts").join(script));
+    let output = command.arg("0.6").stderr(Stdio::inherit()).output().unwrap();
+    assert!(output.status.success(), "{script}: {}", output.status);
+    String::from_utf8(output.stdout).unwrap().trim().into()
+}
+
 fn file_of(path: impl AsRef<Path>) -> (u64, u64) {
     let file = path.as_ref().metadata().expect("a program");
     (file.dev(), file.ino())
 }
 
+/// Later primaries end such a guest themselves.
 #[test]
 fn stop_names_the_old_primary_of_a_hung_guest_and_not_its_backup() {
+    let old = PathBuf::from(of_release_0_6("build-release"));
     let directory = tempfile::tempdir_in(support::scratch()).unwrap();
     compiled_image(directory.path(), include_str!("../guests/programs/hang.c"));
     let image = busybox_image(directory.path(), "root", &[("hang", "echo | /program hard")]);
     let hosts = ["a", "b", "c"];
     let computers = Computers::up(Layout::RoutedWithSystemd, &["a", "b", "c", "you"]);
-    hosts.iter().for_each(|host| computers.install(host, &released()));
+    hosts.iter().for_each(|host| computers.install(host, &old));
     let join = computers.start("a", "lockstep cluster init").line_with("lockstep cluster join");
     hosts[1..].iter().for_each(|host| drop(computers.run(host, &join)));
     computers.run("you", &join.replace(" join ", " login "));
