@@ -129,14 +129,20 @@ impl Flight {
 
     /// Removes everything before `end`.
     pub fn acknowledge(&mut self, end: u64, now: u64, least_round_trip: u64) {
+        let mut has_repetition = false;
         while let Some(first) = self.pieces.front_mut().filter(|first| first.start < end) {
             let piece = Piece { end: first.end.min(end), ..*first };
             first.start = piece.end;
+            has_repetition |= piece.repeated;
             self.pieces.pop_front_if(|first| first.start == first.end);
             self.bytes[piece.fate as usize] -= piece.end - piece.start;
             if piece.fate != Fate::Arrived {
                 self.note_arrival(piece, now, least_round_trip);
             }
+        }
+        if has_repetition {
+            // The other pieces may have waited for it. With that wait in the samples, each time-out lengthens the next.
+            self.sample = None;
         }
         if self.pieces.is_empty() {
             self.pieces = VecDeque::new();

@@ -79,6 +79,14 @@ fn streams_arrive_whole_and_leave_nothing_behind() {
     seeds(200).for_each(|seed| drop(troubled_transfer(seed)));
 }
 
+/// These have much loss, no SACK, and a window of two segments, so most losses end in a time-out.
+#[test]
+fn the_wait_for_a_repetition_does_not_count_as_a_round_trip() {
+    for seed in [56_055_999_439_594, 56_055_999_442_944, 56_055_999_443_050] {
+        troubled_transfer(seed);
+    }
+}
+
 #[test]
 fn the_same_inputs_give_the_same_frames() {
     seeds(5).for_each(|seed| assert!(troubled_transfer(seed) == troubled_transfer(seed)));
