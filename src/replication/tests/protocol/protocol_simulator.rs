@@ -89,6 +89,13 @@ fn thousands_of_schedules_keep_every_promise() {
     }
 }
 
+/// Both hosts of a switch die, and the successor's claim arrives after the first one was replaced. The guest is lost.
+#[test]
+fn the_checker_expects_no_guest_from_a_host_that_replaces_one_in_a_switch() {
+    let broken = run(56_055_999_447_047, InjectedBug::Nothing, false).checker.broken;
+    assert!(broken.is_empty(), "{broken:?}");
+}
+
 #[test]
 fn the_same_seed_is_the_same_run() {
     for seed in seeds!(50) {

@@ -167,7 +167,9 @@ impl World {
                     Standing::Held => Answer::Won,
                     standing if planted || standing == Standing::Next => {
                         self.commit(&claim, &up);
-                        self.won.insert(generation, Won { by: life, pair_with: shared_with.map(|_| other) });
+                        // A new host may have replaced the one that the claim names. It has no part in the guest.
+                        let is_named = self.hosts.iter().any(|it| it.life == other && Some(it.id) == shared_with);
+                        self.won.insert(generation, Won { by: life, pair_with: is_named.then_some(other) });
                         Answer::Won
                     }
                     Standing::Beaten(holder) => Answer::Lost(holder),
