@@ -81,8 +81,9 @@ fn start_emulated(test: &str) {
         let found = std::env::split_paths(&std::env::var_os("PATH").unwrap()).find(|place| place.join(name).exists());
         found.unwrap_or_else(|| panic!("there is no `{name}`")).join(name)
     };
+    let variables = format!("{INSIDE}=1 LOCKSTEP='{}'", support::lockstep_path());
     let output = Command::new(in_project("scripts/amd-v"))
-        .arg(format!("date -s '2026-01-02 00:00:00' && {INSIDE}=1 '{}' --nocapture --exact {test}", this.display()))
+        .arg(format!("date -s '2026-01-02 00:00:00' && {variables} '{}' --nocapture --exact {test}", this.display()))
         .args([this.clone(), process::program()])
         .args(["cp", "ip", "tar", "xz"].map(on_path))
         .args(RELEASES.map(|release| release.archive()))

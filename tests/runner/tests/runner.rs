@@ -141,9 +141,9 @@ fn the_release_check_runs_what_has_not_passed_on_these_sources() {
     assert_eq!(run("all", " --resume"), "c s");
     assert!(missing(0).contains("0 missing and 7 passed"));
 
-    project.write("docs/unread.md", "");
+    project.write("docs/unread", "");
     assert_eq!(run("all", " --resume"), "");
-    project.write("docs/guide/read.md", "");
+    project.write("docs/guide/read", "");
     assert!(missing(1).contains("not run: one a\nrelease-check: 1 missing"));
     assert_eq!(run("all", " --resume"), "a");
 
