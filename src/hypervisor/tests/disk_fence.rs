@@ -9,7 +9,6 @@
 #![allow(clippy::disallowed_methods, reason = "tests use the host's clock")]
 
 #[path = "../../arbiter/tests/interleavings/versioned_file.rs"]
-#[allow(dead_code, reason = "the register's tests use the rest")]
 mod versioned_file;
 
 use crate::versioned_file::{Calls, Files, How, InjectedBug, Result_};
