@@ -69,6 +69,8 @@ pub struct Client {
     config: Config,
     newest_change: u64,
     newest_other: u64,
+    /// The newest change that is done. An earlier one may still wait for its flush.
+    newest_answered: u64,
     waiting: BTreeMap<u64, Waiting>,
     /// Counts repeats: reads go to another node each time.
     attempts: usize,
@@ -92,6 +94,7 @@ impl Client {
             config: Config::default(),
             newest_change: 0,
             newest_other: FIRST_OTHER_ID,
+            newest_answered: 0,
             waiting: BTreeMap::new(),
             attempts: me as usize,
             looks: me as usize,
@@ -161,15 +164,10 @@ impl Client {
                     // The last one of an earlier series gets its own answer.
                     let is_last = |waiting: &Waiting| matches!(waiting.wish, Wish::Change { stable: true, .. });
                     self.waiting.retain(|other, waiting| *other > id || !waiting.is_in_series || is_last(waiting));
-                    self.waiting.remove(&id);
-                    out.push(Action::Done(id));
+                    self.finish(id, out);
                 }
             }
-            Reply::Done => {
-                if let Some(waiting) = self.waiting.remove(&id) {
-                    out.push(if waiting.is_full { Action::Full(id) } else { Action::Done(id) });
-                }
-            }
+            Reply::Done => self.finish(id, out),
             Reply::Refused(Refusal::Epoch(config)) => {
                 if config.epoch > self.config.epoch {
                     self.config = config;
@@ -199,6 +197,14 @@ impl Client {
                 }
             }
         }
+    }
+
+    fn finish(&mut self, id: u64, out: &mut Vec<Action>) {
+        let Some(waiting) = self.waiting.remove(&id) else { return };
+        if id < FIRST_OTHER_ID {
+            self.newest_answered = self.newest_answered.max(id);
+        }
+        out.push(if waiting.is_full { Action::Full(id) } else { Action::Done(id) });
     }
 
     /// A disk has no space for a change. The chain takes no later change before it has one with this number, so an
@@ -287,9 +293,7 @@ impl Client {
     }
 
     fn request(&self, epoch: u64, id: u64, wish: Wish) -> Request {
-        let oldest = self.waiting.keys().next().copied().filter(|id| *id < FIRST_OTHER_ID);
-        let answered = oldest.unwrap_or(self.newest_change + 1) - 1;
-        Request { client: self.me, epoch, generation: self.generation, id, answered, wish }
+        Request { client: self.me, epoch, generation: self.generation, id, answered: self.newest_answered, wish }
     }
 
     fn send(&self, id: u64, wish: Wish, out: &mut Vec<Action>) {
@@ -308,5 +312,24 @@ impl Client {
         if let Some(node) = node {
             out.push(Action::Send(node, self.request(self.config.epoch, id, wish)));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Otherwise, nodes that have lost the later change with their power would confirm the flush.
+    #[test]
+    fn a_flush_names_a_change_that_was_answered_before_an_earlier_one() {
+        let mut out = Vec::new();
+        let mut client = Client::new(0, 100, 1, vec![1], 10, &mut out);
+        client.on_reply(0, 0, Reply::Refused(Refusal::Epoch(Config::parse(1, "1@1").unwrap())), &mut out);
+        let clear = |stable| Wish::Change { change: Change::Clear { at: 0, length: 512, may_free: true }, stable };
+        let [_, plain, _] = [true, false, false].map(|stable| client.ask(0, clear(stable), &mut out));
+        [plain, 1].into_iter().for_each(|id| client.on_reply(0, id, Reply::Done, &mut out));
+        client.ask(0, Wish::Flush, &mut out);
+        let Some(Action::Send(_, flush)) = out.pop() else { panic!("{out:?}") };
+        assert_eq!((flush.wish, flush.answered), (Wish::Flush, plain));
     }
 }

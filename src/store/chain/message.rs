@@ -134,7 +134,7 @@ pub struct Request {
     /// Numbers the request. Changes count from 1, without gaps; the others from
     /// [`FIRST_OTHER_ID`](super::client::FIRST_OTHER_ID).
     pub id: u64,
-    /// All changes of this client up to this number were answered.
+    /// The newest change of this client that was answered. A chain that lacks it refuses changes and flushes.
     pub answered: u64,
     /// What it wants.
     pub wish: Wish,
