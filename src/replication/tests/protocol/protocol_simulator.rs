@@ -96,6 +96,14 @@ fn the_checker_expects_no_guest_from_a_host_that_replaces_one_in_a_switch() {
     assert!(broken.is_empty(), "{broken:?}");
 }
 
+/// It sleeps between winning the switch and learning of that. Meanwhile the old primary goes on, and has outputs.
+#[test]
+fn a_successor_that_wakes_after_its_guest_was_taken_back_lets_nothing_out() {
+    let world = run(53_651_173_738_950, InjectedBug::Nothing, false);
+    assert!(world.facts.contains_key("a successor wakes after its guest was taken back"));
+    assert!(world.checker.broken.is_empty(), "{:?}", world.checker.broken);
+}
+
 #[test]
 fn the_same_seed_is_the_same_run() {
     for seed in seeds!(50) {

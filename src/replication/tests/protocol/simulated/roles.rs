@@ -145,6 +145,12 @@ impl World {
     pub(super) fn go_live(&mut self, side: Side, entries: u64, alone: bool) {
         let forget = self.bug == InjectedBug::ForgetTail && alone;
         let other_is_dead = self.host(!side).dead;
+        if !alone && self.host(side).common().generation < self.machine_log.1 {
+            // This host is no survivor: the machine log refuses it, and it gets no release.
+            self.fact("a successor wakes after its guest was taken back");
+            self.host(side).alone = false;
+            return self.own(side, MS, Own::Work);
+        }
         if self.settings.method != Method::Replay {
             // Nobody has the packets that the primary had not written when it was lost. TCP repeats them.
             let host = self.host(side);
