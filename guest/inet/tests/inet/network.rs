@@ -148,7 +148,15 @@ impl Network {
     /// Both ends of a new connection.
     pub fn connect(&mut self, listener: Id, v6: bool) -> [Id; 2] {
         let client = self.dial(self.server(v6));
-        self.run_until(|network| network.stacks[SERVER].readiness(listener).readable);
+        let (began, loss) = (self.now, self.wire.loss);
+        self.run_until(|network| {
+            // Like Linux, a listener gives up after six tries. Rarely, the wire would lose them all.
+            if network.now - began > 10 * SECOND {
+                network.wire.loss = 0;
+            }
+            network.stacks[SERVER].readiness(listener).readable
+        });
+        self.wire.loss = loss;
         assert_eq!(self.stacks[CLIENT].connect(client, self.stacks[CLIENT].remote(client).unwrap()), Ok(()));
         [client, self.stacks[SERVER].accept(listener).unwrap()]
     }
