@@ -471,7 +471,7 @@ impl World {
 
     fn clock(&self, node: NodeId) -> u64 {
         let elapsed = self.now as i64;
-        (elapsed + elapsed / 1_000_000 * self.nodes[&node].drift) as u64 + node * 1_000_000 * MS
+        (elapsed + elapsed * self.nodes[&node].drift / 1_000_000) as u64 + node * 1_000_000 * MS
     }
 
     fn node_on(&mut self, id: NodeId, input: Input) {
