@@ -215,6 +215,8 @@ pub struct Node {
     fetch_age: Option<u32>,
     /// See [`Node::set_disk_works`].
     disk_works: bool,
+    /// When the disk last did not work, ns.
+    hung_at: Option<u64>,
     lease: Lease,
     clients: Clients,
     snapshots: Snapshots,
@@ -236,6 +238,7 @@ impl Node {
             noted: contents.since,
             fetch_age: None,
             disk_works: true,
+            hung_at: None,
             lease: Lease::new(settings.lease_ns),
             clients: contents.clients,
             // The storage tells them when the node enters the chain.
@@ -247,7 +250,9 @@ impl Node {
 
     /// For the manager and for people.
     pub fn status(&self, now: u64) -> Status {
-        let silent = match self.is_member() {
+        // While its disk hangs, a node sends no pings. The others get a lease's time to answer the next ones.
+        let has_listened = self.hung_at.is_none_or(|at| now > at + self.settings.lease_ns);
+        let silent = match self.is_member() && has_listened {
             true => self.lease.silent(&self.config, self.me, self.epoch_at, now),
             false => Vec::new(),
         };
@@ -312,6 +317,7 @@ impl Node {
             Input::Config(config) => self.on_config(now, config, out),
         }
         if !self.disk_works {
+            self.hung_at = Some(now);
             return self.serving.refuse_all(out);
         }
         if self.is_due(now) {

@@ -107,6 +107,15 @@ fn nobody_is_removed_while_all_disks_hang() {
 }
 
 #[test]
+fn nobody_is_removed_whose_disk_recovers_a_moment_after_the_others() {
+    for seed in 0..3 {
+        let (mut world, late) = in_use(seed, &[], Bug::Nothing);
+        (1..=3).for_each(|node| world.hang_disk(node, 15 * SECOND + u64::from(node == late) * SECOND / 2));
+        assert_eq!(texts(&world.run_for(20 * SECOND)), [""; 0], "seed {seed}");
+    }
+}
+
+#[test]
 fn a_member_whose_disk_is_slow_stays() {
     for seed in seeds!(6) {
         for (bug, stays) in [(Bug::Nothing, true), (Bug::PingsWait, false)] {
