@@ -352,12 +352,11 @@ impl Manager {
         let copies = config.members.iter().filter(|member| member.complete && self.recent(now, member.node).is_some());
         let lasts: Option<Vec<_>> = copies.map(last).collect();
         let (source, last) = lasts?.into_iter().max_by_key(|(_, last)| *last)?;
-        // Every client begins with a change that is flushed. If only other nodes have records, this disk is a new one,
-        // and the volume would start empty.
+        // If only other nodes have records, or a silent one may, this disk may be a new one. Or the power has failed
+        // before the volume's first flush. Only that node can tell: with a new disk, it would have left the chain.
         let others_have_records = self.reports.all().any(|status| status.last > Version::ZERO);
-        // A silent one may have them too. This manager's own node would have left the chain if its disk were new.
-        let is_unproven = self.me != Some(source) && self.misses_a_copy(now, config);
-        if last == Version::ZERO && (others_have_records || is_unproven) { None } else { Some(source) }
+        let may_be_new = self.me != Some(source) && (others_have_records || self.misses_a_copy(now, config));
+        if last == Version::ZERO && may_be_new { None } else { Some(source) }
     }
 }
 
@@ -379,6 +378,15 @@ mod tests {
         assert_eq!(manager.propose(0, &config), Some(Config::parse(8, "1@8").unwrap()));
         manager.on_status(0, 1, Status { last: Version::ZERO, ..status(7, 0) });
         assert_eq!(manager.propose(0, &config), None);
+    }
+
+    #[test]
+    fn a_volume_starts_again_if_only_an_incomplete_copy_has_kept_its_first_records() {
+        let config = Config::parse(2, "1@1 2@2?").unwrap();
+        let mut manager = Manager::on_node(1, 0, vec![1, 2], 10);
+        manager.on_status(0, 1, Status { last: Version::ZERO, ..status(2, 0) });
+        manager.on_status(0, 2, status(2, 4));
+        assert_eq!(manager.propose(0, &config), Some(Config::parse(3, "1@3").unwrap()));
     }
 
     #[test]
