@@ -62,6 +62,9 @@ impl World {
             return;
         }
         let (one, other) = (self.random.range(1, NODES + 1), self.random.range(1, NODES + 1));
+        // Managers of the previous release may leave the volume to the node that restarts last, so it needs its disk.
+        let is_mixed = self.nodes.values().any(|node| node.is_released);
+        let lacks_disk = self.nodes.values().any(|node| node.is_wiped);
         match self.random.range(0, 20) {
             0..3 => {
                 self.fact("a node dies");
@@ -74,7 +77,7 @@ impl World {
                 self.kill(one, true);
                 self.kill(other, true);
             }
-            4 if self.random.one_in(3) => {
+            4 if self.random.one_in(3) && !(is_mixed && lacks_disk) => {
                 self.fact("all nodes lose their power");
                 for id in 1..=NODES {
                     self.kill(id, true);
@@ -149,8 +152,7 @@ impl World {
                 self.fact("a cable between two nodes is cut in one direction");
                 self.network.cut_one_way(one, other);
             }
-            // Managers of the previous release may leave the volume to the node that restarts last.
-            17 if self.is_well() && self.nodes.values().all(|node| !node.is_released) => {
+            17 if self.is_well() && !is_mixed => {
                 self.fact("all nodes lose their power, and one its disk");
                 self.say(|| format!("node {one}"));
                 for id in 1..=NODES {
