@@ -352,11 +352,15 @@ impl Manager {
         let copies = config.members.iter().filter(|member| member.complete && self.recent(now, member.node).is_some());
         let lasts: Option<Vec<_>> = copies.map(last).collect();
         let (source, last) = lasts?.into_iter().max_by_key(|(_, last)| *last)?;
-        // If only other nodes have records, or a silent one may, this disk may be a new one. Or the power has failed
-        // before the volume's first flush. Only that node can tell: with a new disk, it would have left the chain.
-        let others_have_records = self.reports.all().any(|status| status.last > Version::ZERO);
-        let may_be_new = self.me != Some(source) && (others_have_records || self.misses_a_copy(now, config));
-        if last == Version::ZERO && may_be_new { None } else { Some(source) }
+        // If only other nodes have records, this disk is a new or an old one, and the volume would start empty. A
+        // silent one may have them too. This manager's own node would have left the chain if its disk were new.
+        let is_own = self.me == Some(source);
+        // A node that joins may keep a volume's first records through a power failure in which the head loses them.
+        let is_excused = |node| is_own && config.member(node).is_some_and(|member| !member.complete);
+        let others_have_records =
+            self.reports.all().any(|(node, status)| status.last > Version::ZERO && !is_excused(node));
+        let is_unproven = !is_own && self.misses_a_copy(now, config);
+        if last == Version::ZERO && (others_have_records || is_unproven) { None } else { Some(source) }
     }
 }
 
@@ -387,6 +391,15 @@ mod tests {
         manager.on_status(0, 1, Status { last: Version::ZERO, ..status(2, 0) });
         manager.on_status(0, 2, status(2, 4));
         assert_eq!(manager.propose(0, &config), Some(Config::parse(3, "1@3").unwrap()));
+    }
+
+    #[test]
+    fn an_empty_copy_does_not_start_its_volume_while_a_node_outside_has_records() {
+        let config = Config::parse(7, "1@1").unwrap();
+        let mut manager = Manager::on_node(1, 0, vec![1, 2], 10);
+        manager.on_status(0, 1, Status { last: Version::ZERO, ..status(7, 0) });
+        manager.on_status(0, 2, status(7, 4));
+        assert_eq!(manager.propose(0, &config), None);
     }
 
     #[test]

@@ -34,8 +34,8 @@ impl Reports {
         self.newest.get(&node).filter(|(at, _)| *at >= since).map(|(_, status)| status)
     }
 
-    pub fn all(&self) -> impl Iterator<Item = &Status> {
-        self.newest.values().map(|(_, status)| status)
+    pub fn all(&self) -> impl Iterator<Item = (NodeId, &Status)> {
+        self.newest.iter().map(|(node, (_, status))| (*node, status))
     }
 
     /// Whether a report has come from the node itself at `since` or later.
