@@ -173,6 +173,10 @@ pub trait Arbiter: Send + Sync {
         Ok(())
     }
 
+    /// Before a claim for which a peer may compete: waits for less than a second if this host's link only half works.
+    #[doc(hidden)]
+    fn defer_if_link_is_sick(&self, _vm: &str) {}
+
     /// Sets the register of `vm` to `claim` if it holds the generation `expected`. `claim` must have the next
     /// generation. With `expected` = `None`, the register must be empty, and the claim has generation 1, or the one
     /// that a lost register held.

@@ -13,6 +13,7 @@
 //!
 //! The first read of a claim needs no barrier: if it is old, the conditional write fails.
 
+mod long_packets;
 mod lookout;
 mod own_cluster;
 mod pings;
@@ -20,8 +21,9 @@ mod server_session;
 mod tunnel;
 pub mod value;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, mpsc};
 
+use lockstep_os::task;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use zookeeper_client as zk;
@@ -262,6 +264,19 @@ impl Arbiter for ZooKeeper {
             let node = node.clone();
             async move { link.during(async |session| node.write(session, Some(i32::MAX), &[]).await.map(drop)).await }
         })
+    }
+
+    /// Only the cluster's own arbiters are known to share the hosts' links.
+    fn defer_if_link_is_sick(&self, vm: &str) {
+        let Some(register) = self.register(vm).ok().filter(|_| self.sessions.uri.is_own_cluster()) else { return };
+        let links = self.sessions.ensemble.present().borrow().clone();
+        let remote = links.iter().filter(|link| !link.is_near()).filter_map(|link| link.open_session()).collect();
+        let (running, ended) = mpsc::channel::<()>();
+        self.sessions.handle().spawn(task::any(async move {
+            long_packets::defer_if_lost(remote, register.node.path).await;
+            drop(running);
+        }));
+        let _ = ended.recv();
     }
 
     fn compare_and_set(&self, vm: &str, expected: Option<u64>, claim: &Claim) -> Result<Verdict, ArbiterError> {

@@ -1,5 +1,7 @@
 //! TLS 1.3 with certificates on both sides.
 
+mod wire;
+
 use std::future::Future;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -25,6 +27,7 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::server::FallibleAccept;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use self::wire::Wire;
 use crate::pacing::Pacer;
 use crate::roster::{self, Roster};
 use crate::{Flaw, Role, Service, Stream, TrustError};
@@ -47,14 +50,14 @@ const RENEWAL_TIME: Duration = Duration::from_secs(30 * 24 * 3600);
 /// The shortest time between two reports of refused clients.
 const REPORT_PAUSE: Duration = Duration::from_secs(1);
 
-type Socket = BufReader<TcpStream>;
+type Socket = BufReader<Wire>;
 
 fn buffered(socket: TcpStream, service: Service) -> Socket {
     let bytes = match service {
         Service::Channel | Service::Storage | Service::Nbd => READ_BYTES,
         Service::Control | Service::ArbiterPeers | Service::ArbiterClients => FEW_BYTES,
     };
-    BufReader::with_capacity(bytes, socket)
+    BufReader::with_capacity(bytes, Wire { socket, has_short_packets: service == Service::ArbiterPeers })
 }
 
 /// The keys of a process.
@@ -282,7 +285,7 @@ impl Drop for Counted {
 /// Names the error of a handshake. The peer gets time to read it: a socket that is closed with unread data resets the
 /// connection, and the peer would not learn the reason.
 fn refused(error: io::Error, mut socket: Socket) -> io::Error {
-    let error = named(error, socket.get_ref());
+    let error = named(error, &socket.get_ref().socket);
     let counted = Counted;
     if REFUSED.fetch_add(1, Relaxed) >= REFUSALS {
         return error;
@@ -332,7 +335,7 @@ pub struct TlsStream {
 
 /// The socket of a connection.
 pub fn socket(connection: &mut TlsStream) -> &mut TcpStream {
-    connection.stream.get_mut().0.get_mut()
+    &mut connection.stream.get_mut().0.get_mut().socket
 }
 
 /// Whether the certificate of a connection's peer has this role.
@@ -378,7 +381,7 @@ impl TlsStream {
             self.taken = ready!(write(Pin::new(&mut self.stream), context))?;
         }
         ready!(Pin::new(&mut self.stream).poll_flush(context))?;
-        self.pacer.on_written(self.stream.get_ref().0.get_ref(), self.taken);
+        self.pacer.on_written(&self.stream.get_ref().0.get_ref().socket, self.taken);
         Poll::Ready(Ok(std::mem::take(&mut self.taken)))
     }
 }
@@ -391,7 +394,7 @@ impl AsyncRead for TlsStream {
         Poll::Ready(match ready!(Pin::new(&mut *stream).poll_read(context, buffer)) {
             // The peer's process was killed. Our messages have lengths, so a cut one is noticed.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
-            result => result.map_err(|error| named(error, stream.get_ref().0.get_ref())),
+            result => result.map_err(|error| named(error, &stream.get_ref().0.get_ref().socket)),
         })
     }
 }

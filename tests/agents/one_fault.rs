@@ -12,7 +12,7 @@ use lockstep::replication::ReleaseOn;
 use seeds::seeds;
 use support::Random;
 
-use crate::agent_simulator::faults::Fault;
+use crate::agent_simulator::faults::{Fault, Parts};
 use crate::agent_simulator::world::{InjectedBug, WITNESS, World};
 
 const TWO_AND_WITNESS: &[&str] = &["h0", "h1", WITNESS];
@@ -23,6 +23,10 @@ const FIVE: &[&str] = &["h0", "h1", "h2", "h3", "h4"];
 const PAUSE: u64 = 150;
 /// The same if the guest has crashed too. Its boot may fail on the faulty host first.
 const PAUSE_AFTER_CRASH: u64 = 300;
+/// The rounds after which a VM has left a slow host, if it can: a minute.
+const ESCAPE: u64 = 600;
+/// The kinds of faults, of which a seed selects one.
+const KINDS: u64 = 14;
 const MEMORY_MIB: u64 = 64;
 
 fn service() -> Spec {
@@ -41,15 +45,16 @@ struct Run {
 
 impl Run {
     /// All VMs are protected. `slots`: how many replicas fit on a host.
-    fn new(machines: &[&str], slots: u64, specs: Vec<Spec>, mut random: Random, bug: Bug) -> Self {
+    fn new(machines: &[&str], slots: u64, specs: Vec<Spec>, mut random: Random, bug: InjectedBug) -> Self {
         let host = |name: &&str| Host {
             name: name.to_string(),
+            addresses: vec![name.to_string()],
             capacity_mib: slots * MEMORY_MIB,
             labels: [("lockstep-features".into(), "cluster-shutdown".into())].into(),
             ..Host::default()
         };
         let specs = Vec::from_iter(specs.into_iter().enumerate().map(|(index, spec)| (format!("vm{index}"), spec)));
-        let mut world = World::new(&Vec::from_iter(machines.iter().map(host)), &specs, InjectedBug::InAgent(bug));
+        let mut world = World::new(&Vec::from_iter(machines.iter().map(host)), &specs, bug);
         (world.arbiters, world.starts_fail) = (world.hosts(), false);
         world.create_volumes();
         (0..30).for_each(|_| world.turn(&mut random, 100));
@@ -65,7 +70,7 @@ impl Run {
                 if pause > limit {
                     let mut records = self.world.view().vms.remove(vm).unwrap();
                     records.spec = None;
-                    return Err(format!("{vm} does not answer with {:?}: {records:?}", self.world.parts.0));
+                    return Err(format!("{vm} does not answer with {:?}: {records:?}", self.world.parts.fault()));
                 }
             }
         }
@@ -83,7 +88,7 @@ impl Run {
 }
 
 /// One part fails for good. Meanwhile each guest crashes once, which is no fault of the cluster.
-fn break_a_part(seed: u64, bug: Bug) -> Result<World, String> {
+fn break_a_part(seed: u64, bug: InjectedBug) -> Result<World, String> {
     let mut random = Random::new(seed);
     let machines = *random.pick(&[TWO_AND_WITNESS, THREE, THREE, FIVE]);
     let hosts = machines.iter().filter(|name| **name != WITNESS).count();
@@ -92,11 +97,12 @@ fn break_a_part(seed: u64, bug: Bug) -> Result<World, String> {
         Spec { restart: true, log: (hosts > 2 && random.below(2) == 0).then_some(log), ..service() }
     }));
     // With two slots, all hosts are full.
-    let mut run = Run::new(machines, *random.pick(&[2, 2, 3, 5]), specs, random, bug);
+    let slots = *random.pick(&[2, 2, 3, 5]);
+    let mut run = Run::new(machines, slots, specs, random, bug);
     let first = run.random.index(machines.len());
     let second = (first + 1 + run.random.index(machines.len() - 1)) % machines.len();
     let [one, other] = [first, second].map(|index| machines[index].to_owned());
-    run.world.parts.0 = match seed % 12 {
+    run.world.parts = Parts::with(match seed % KINDS {
         0 | 1 => {
             run.world.kill_host(&one);
             None
@@ -109,9 +115,18 @@ fn break_a_part(seed: u64, bug: Bug) -> Result<World, String> {
         8 => Some(Fault::SlowDisk(one)),
         9 => Some(Fault::Disk(one, Sickness::Full)),
         10 => Some(Fault::Disk(one, Sickness::Hung)),
-        _ => Some(Fault::Disk(one, Sickness::Failing)),
-    };
+        11 => Some(Fault::Disk(one, Sickness::Failing)),
+        12 => Some(Fault::Lossy(one)),
+        _ => Some(Fault::LosesLongPackets(one)),
+    });
     run.serve(PAUSE + 1)?;
+    if let Some(slow) = run.world.parts.culprit().cloned().filter(|_| hosts > 2 && slots > 2) {
+        run.serve(ESCAPE - PAUSE)?;
+        let view = run.world.view();
+        if let Some(replica) = view.vms.values().flat_map(|vm| &vm.sides).find(|replica| replica.host == slow) {
+            return Err(format!("a replica stays with {:?}: {replica:?}", run.world.parts.fault()));
+        }
+    }
     for vm in Vec::from_iter(run.pauses.keys().cloned()) {
         run.world.end_guest(&vm, true);
         run.pauses.insert(vm, (0, PAUSE_AFTER_CRASH));
@@ -120,7 +135,7 @@ fn break_a_part(seed: u64, bug: Bug) -> Result<World, String> {
         run.serve(rounds)?;
     }
     // The repair must do no harm either.
-    run.world.parts.0 = None;
+    run.world.parts = Parts::default();
     machines.iter().for_each(|host| run.world.revive(host));
     run.serve(50)?;
     run.recover().map(|()| run.world)
@@ -128,14 +143,14 @@ fn break_a_part(seed: u64, bug: Bug) -> Result<World, String> {
 
 /// A VM with the default restart policy and no log runs on `h0` and `h1`. One of them powers off for maintenance, while
 /// the third machine is silent for so many rounds.
-fn maintain_a_host(seed: u64, silence: u64, bug: Bug) -> Result<World, String> {
+fn maintain_a_host(seed: u64, silence: u64, bug: InjectedBug) -> Result<World, String> {
     let mut random = Random::new(seed);
     let (machines, host) = (*random.pick(&[TWO_AND_WITNESS, THREE]), *random.pick(&["h0", "h1"]));
     let mut run = Run::new(machines, 1, vec![service()], random, bug);
-    run.world.parts.0 = Some(Fault::Silent(machines[2].into()));
+    run.world.parts = Parts::with(Some(Fault::Silent(machines[2].into())));
     run.world.power_off(host);
     run.serve(silence)?;
-    run.world.parts.0 = None;
+    run.world.parts = Parts::default();
     run.serve(PAUSE + 1)?;
     assert!(!run.world.is_up(host), "{host} does not power off");
     run.recover().map(|()| run.world)
@@ -143,9 +158,9 @@ fn maintain_a_host(seed: u64, silence: u64, bug: Bug) -> Result<World, String> {
 
 #[test]
 fn with_one_faulty_part_the_service_answers() {
-    let (seeds, mut seen) = (seeds!(48, "LOCKSTEP_ROUNDS"), BTreeMap::<_, u64>::new());
+    let (seeds, mut seen) = (seeds!(56, "LOCKSTEP_ROUNDS"), BTreeMap::<_, u64>::new());
     for seed in seeds {
-        let world = break_a_part(seed, Bug::None).unwrap();
+        let world = break_a_part(seed, InjectedBug::None).unwrap();
         for (what, count) in world.seen.into_iter().filter(|_| seeds.is_fixed(seed)) {
             *seen.entry(what).or_default() += count;
         }
@@ -159,7 +174,7 @@ fn with_one_faulty_part_the_service_answers() {
 #[test]
 fn a_short_silence_during_a_power_off_ends_no_vm() {
     for seed in seeds!(12, "LOCKSTEP_ROUNDS") {
-        let world = maintain_a_host(seed, seed % 12 * 25, Bug::None).unwrap();
+        let world = maintain_a_host(seed, seed % 12 * 25, InjectedBug::None).unwrap();
         assert_eq!(world.seen["guests booted"], 1);
     }
 }
@@ -167,7 +182,7 @@ fn a_short_silence_during_a_power_off_ends_no_vm() {
 #[test]
 fn a_vm_without_a_log_ends_before_the_majority_is_gone_for_good() {
     for host in ["h0", "h1"] {
-        let mut run = Run::new(TWO_AND_WITNESS, 1, vec![service()], Random::new(1), Bug::None);
+        let mut run = Run::new(TWO_AND_WITNESS, 1, vec![service()], Random::new(1), InjectedBug::None);
         run.world.kill_host(WITNESS);
         run.world.power_off(host);
         for _ in 0..400 {
@@ -180,7 +195,8 @@ fn a_vm_without_a_log_ends_before_the_majority_is_gone_for_good() {
 
 #[test]
 fn the_bugs_that_stopped_a_service_are_found() {
-    let found = (0..20).find_map(|run| break_a_part(12 * run, Bug::BackupsComeFirst).err());
-    assert!(found.is_some_and(|wrong| wrong.contains("does not answer")));
-    assert!(maintain_a_host(0, 100, Bug::OneProbe).is_err_and(|wrong| wrong.contains("does not answer")));
+    let is_found = |result: Result<World, String>| result.is_err_and(|wrong| wrong.contains("does not answer"));
+    assert!((0..20).any(|run| is_found(break_a_part(KINDS * run, InjectedBug::InAgent(Bug::BackupsComeFirst)))));
+    assert!((0..20).any(|run| is_found(break_a_part(KINDS * run + 13, InjectedBug::NoDeferral))));
+    assert!(is_found(maintain_a_host(0, 100, InjectedBug::InAgent(Bug::OneProbe))));
 }

@@ -7,11 +7,14 @@
 //! - after the repairs the cluster heals by itself, and the clients still have their connections, unless the VM
 //!   had to boot: after a crash of the service, or beside a witness, where it has no machine log.
 //!
+//! The VM has the default restart policy, unless a fault needs another one.
+//!
 //! `scripts/campaign faults` runs the long version. `LOCKSTEP_FAULTS` sets the number of faults, and
 //! `LOCKSTEP_CASE="TEXT|TEXT"` selects the kinds whose names contain one of these texts.
 
 mod faults;
 mod scenarios;
+mod sick_hosts;
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -22,7 +25,7 @@ use support::net::tellers::{Tellers, audit};
 use support::readme::{self, HOSTS, PAUSE, Shape};
 use support::{PATIENCE, Random, count_from, eventually};
 
-use self::faults::{Fault, Faults, Kind, ORDERLY, READER_MIB};
+use self::faults::{Fault, Faults, Kind, ORDERLY, READER_MIB, Scenario};
 
 /// Status must name a cause within any such time without a commit.
 const STALL: Duration = Duration::from_secs(15);
@@ -277,47 +280,24 @@ fn status_predicts_what_mixed_faults_do_and_no_commit_is_lost() {
     let drawn = faults::draw(&mut random, count_from("LOCKSTEP_FAULTS", 6) as usize, &wanted);
     for shape in [Shape::Plain, Shape::Witness, Shape::Unequal] {
         let kinds = Vec::from_iter(drawn.iter().filter(|(of, _)| *of == shape).map(|(_, kind)| *kind));
-        if !kinds.is_empty() {
-            run_cluster(shape, kinds, &mut random);
+        // The other shapes lose the guest's memory to some faults.
+        let needs_boots = |kind: &Kind| shape != Shape::Plain || *kind == Kind::Scenario(Scenario::ServiceCrash);
+        let is_split = kinds.iter().any(needs_boots);
+        let (restarted, default) = kinds.iter().partition(|kind| needs_boots(kind) || is_split && random.one_in(3));
+        for (policy, kinds) in [("", default), ("--restart always", restarted)] {
+            if !Vec::is_empty(&kinds) {
+                run_cluster(shape, policy, kinds, &mut random);
+            }
         }
     }
 }
 
-/// The long packets are lost at the host without a replica, and the backup's host is starved.
-#[test]
-fn a_sick_host_is_named_and_avoided_and_returns_after_its_repair() {
-    let computers = &readme::cluster(&program(), "");
-    let mut random = Random::new(1);
-    let (tellers, mut faults) = (Tellers::begin_slowly(computers, &mut random, PAUSE), Faults::new(computers, &[]));
-    for (kind, symptom) in [(Kind::LosesLongPackets, "long-packets-lost"), (Kind::Starved, "late-answers")] {
-        eventually("the cluster is whole", || readme::has_healed(computers).then_some(()));
-        let vm = eventually("the VM is listed", || readme::database(computers));
-        let has_role = |name: &str| vm["runs_on"] != name && (vm["backups"][0] == name) == (kind == Kind::Starved);
-        let fault = Fault { kind, host: HOSTS.into_iter().position(has_role).expect("three hosts") };
-        assert!(faults.inject(fault));
-        eventually(symptom, || {
-            let (status, now) = (readme::status(computers), readme::database(computers)?);
-            let findings = status["findings"].as_array()?;
-            let is_named = findings.iter().any(|it| it["name"] == HOSTS[fault.host] && it["symptom"] == symptom);
-            let is_avoided = now["condition"] == "protected" && now["backups"][0] != HOSTS[fault.host];
-            (is_named && is_avoided && findings.iter().any(|it| it["copies"] == 2)).then_some(())
-        });
-        let before = tellers.committed();
-        let have_committed = || tellers.committed().iter().zip(&before).all(|(now, then)| *now >= then + 2);
-        eventually("the clients are served", || have_committed().then_some(()));
-        assert_eq!(eventually("the VM is listed", || readme::database(computers))["runs_on"], vm["runs_on"]);
-        faults.repair(fault);
-    }
-    eventually("the cluster is whole", || readme::has_healed(computers).then_some(()));
-    assert_eq!(tellers.end(), audit(computers), "what was committed, and what is there");
-}
-
 /// Makes a cluster, and takes it through faults of these kinds.
-fn run_cluster(shape: Shape, mut kinds: Vec<Kind>, random: &mut Random) {
+fn run_cluster(shape: Shape, policy: &str, mut kinds: Vec<Kind>, random: &mut Random) {
     let memory = if kinds.contains(&Kind::GuestReads) { format!("--memory {READER_MIB}") } else { String::new() };
     let layout =
         if ORDERLY.iter().any(|kind| kinds.contains(kind)) { Layout::Booted } else { Layout::RoutedWithSystemd };
-    let computers = &readme::cluster_in(layout, shape, &program(), &format!("--restart always {memory}"));
+    let computers = &readme::cluster_in(layout, shape, &program(), &format!("{policy} {memory}"));
     let tellers = Some(Tellers::begin_slowly(computers, random, PAUSE));
     let (faults, now, counts) = (Faults::new(computers, &kinds), Instant::now(), Counts::default());
     // The image's entry point does not flush the settings that it writes.
@@ -357,5 +337,6 @@ fn run_cluster(shape: Shape, mut kinds: Vec<Kind>, random: &mut Random) {
     // After a boot, nothing comes from the guest's memory.
     computers.run("you", "lockstep stop db && lockstep protect db --boot-anew");
     assert_eq!(audit(computers), told, "what is there, and what was committed");
-    println!("{shape:?}: {} commits, none lost; no wrong prediction: {:?}", told.iter().sum::<u64>(), run.counts);
+    let commits: u64 = told.iter().sum();
+    println!("{shape:?} {policy}: {commits} commits, none lost; no wrong prediction: {:?}", run.counts);
 }

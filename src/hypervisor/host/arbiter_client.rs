@@ -61,7 +61,14 @@ impl ArbiterClient {
         let health = Arc::new(Health::of(arbiter.location(), times.deadline));
         let (probed, vm, number, watched) = (arbiter.clone(), me.vm().to_owned(), me.host(), health.clone());
         thread::Builder::new().name("arbiter".into()).spawn(move || {
+            let mut contested = None;
             while let Ok((number, question)) = inbox.recv() {
+                // Only the first attempt waits, and no planned switch.
+                if let Question::Claim { expected: Some(generation), shared_with: None, .. } = question
+                    && contested.replace(generation) != Some(generation)
+                {
+                    arbiter.defer_if_link_is_sick(me.vm());
+                }
                 if outbox.send((number, ask(arbiter.as_ref(), &me, question, &watched))).is_err() {
                     return;
                 }

@@ -30,7 +30,7 @@ impl World {
     }
 
     pub(super) fn can_write(&self, writer: &str, node: &str) -> bool {
-        self.is_up(node) && self.parts.connects(writer, node) && self.parts.disk(node).is_none()
+        self.is_up(node) && self.parts.carries_data(writer, node) && self.parts.disk(node).is_none()
     }
 
     /// Whether a guest on this host could open its volume.

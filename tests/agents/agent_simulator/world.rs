@@ -125,6 +125,8 @@ pub enum InjectedBug {
     EarlyChange,
     /// Whether a primary waits for a backup is decided only at its start.
     EndlessWait,
+    /// A replica whose link loses long packets claims the VM as soon as its peer does.
+    NoDeferral,
     /// One of the state machine.
     InAgent(Bug),
 }
@@ -306,6 +308,7 @@ impl World {
     /// Simulates one round: first the VM processes, then each agent.
     pub fn turn(&mut self, random: &mut Random, sees: u64) {
         self.round += 1;
+        self.parts.rounds += 1;
         let has_majority = self.has_majority(|host| self.is_up(host));
         if !has_majority {
             self.count("rounds without a majority");
@@ -371,8 +374,12 @@ impl World {
             if !works(&proc) || !in_contact.contains(&proc.host) {
                 continue;
             }
-            let hears = |other: &Proc| works(other) && parts.hears(&proc.host, &other.host);
-            let reaches = |other: &Proc| works(other) && parts.connects(&proc.host, &other.host);
+            let hears = |other: &Proc| works(other) && parts.gets_data(&proc.host, &other.host);
+            let reaches = |other: &Proc| works(other) && parts.carries_data(&proc.host, &other.host);
+            let defers_to = |peer: u64| {
+                let competes = find(peer).is_some_and(|peer| works(peer) && in_contact.contains(&peer.host));
+                competes && parts.loses_long_packets(&proc.host) && injected_bug != InjectedBug::NoDeferral
+            };
             let channel = format!("{}:{}", proc.host, proc.number);
             let caller = machine
                 .procs
@@ -420,7 +427,7 @@ impl World {
                     // A process that was stopped and replaced meanwhile has lost.
                     if held > proc.generation {
                         gone.push(proc.number);
-                    } else if !there && claim(&mut register, &proc, proc.generation) {
+                    } else if !there && !defers_to(backup) && claim(&mut register, &proc, proc.generation) {
                         let generation = proc.generation + 1;
                         (machine.procs[index].part, machine.procs[index].generation) = (Part::Live(None), generation);
                     }
@@ -447,7 +454,7 @@ impl World {
                         find(primary).is_some_and(|other| hears(other) && other.part == Part::Live(Some(proc.number)));
                     if held > proc.generation {
                         gone.push(proc.number);
-                    } else if !there && claim(&mut register, &proc, proc.generation) {
+                    } else if !there && !defers_to(primary) && claim(&mut register, &proc, proc.generation) {
                         let generation = proc.generation + 1;
                         (machine.procs[index].part, machine.procs[index].generation) = (Part::Live(None), generation);
                         events.push("take-overs");

@@ -35,7 +35,7 @@ pub enum Kind {
     CutLink,
     /// The host cannot reach the operator's computer, where the clients are.
     CutClients,
-    /// The link of a host loses all long packets. It has neither a replica nor the arbiters' leader.
+    /// The host's link loses all long packets.
     LosesLongPackets,
     /// The host's link loses a tenth of its packets.
     LossyLink,
@@ -237,22 +237,7 @@ impl<'a> Faults<'a> {
                 return has_role && self.kill(name, &["primary", "backup", "restore"]);
             }
             Kind::CutLink | Kind::CutClients => self.route("add", fault),
-            Kind::LosesLongPackets => {
-                let is_spare = |vm: serde_json::Value| vm["runs_on"] != name && vm["backups"][0] != name;
-                if !self.open.is_empty() || !readme::database(computers).is_some_and(is_spare) {
-                    return false;
-                }
-                eventually("another arbiter leads", || {
-                    let status = Some(readme::status(computers)).filter(readme::is_whole)?;
-                    let leader = status["machines"].as_array()?.iter().find(|it| it["arbiter"] == "leader")?;
-                    (leader["name"] != name).then_some(()).or_else(|| {
-                        self.kill(name, &["arbiter"]);
-                        None
-                    })
-                });
-                self.filter("-A", fault);
-            }
-            Kind::LossyLink => self.filter("-A", fault),
+            Kind::LosesLongPackets | Kind::LossyLink => self.filter("-A", fault),
             Kind::Starved => _ = computers.run(name, STARVE),
             Kind::Scenario(_) => unreachable!("{fault:?} consists of several faults"),
         }
@@ -315,6 +300,19 @@ impl<'a> Faults<'a> {
             }
         }
         self.open.retain(|other| *other != fault);
+    }
+
+    /// Kills the arbiters' leader until this host has it.
+    pub fn elect(&self, host: usize) {
+        eventually("the host's arbiter leads", || {
+            let status = Some(readme::status(self.computers)).filter(readme::is_whole)?;
+            let leader =
+                status["machines"].as_array()?.iter().find(|it| it["arbiter"] == "leader")?["name"].as_str()?;
+            (leader == HOSTS[host]).then_some(()).or_else(|| {
+                self.kill(leader, &["arbiter"]);
+                None
+            })
+        });
     }
 
     /// Kills a process with one of these commands. That needs no repair: it is started again without an operator.

@@ -67,6 +67,10 @@ impl Arbiter for BootArbiter {
         self.arbiter.peek(vm)
     }
 
+    fn defer_if_link_is_sick(&self, vm: &str) {
+        self.arbiter.defer_if_link_is_sick(vm);
+    }
+
     fn check_writable(&self, vm: &str) -> Result<(), ArbiterError> {
         self.arbiter.check_writable(vm)
     }

@@ -4,10 +4,11 @@
 //! Nothing that was released is missing after a recovery, or has another content. A host releases nothing that the next
 //! recovery has not found. Whoever reads what is durable finds what is released then or later. No snapshot is ahead
 //! of a later log. When the faults are over, a host goes on, no node has a damaged entry, and a new copy has replaced
-//! each one whose flush has failed.
+//! each one whose flush has failed. With one sick node, entries are released all the time.
 //!
 //! `LOCKSTEP_SEED=N` runs one schedule and prints it. `LOCKSTEP_SEEDS=N` sets the number of schedules.
 
+use crate::simulated::sick_nodes::{SICKNESSES, Sickness};
 use crate::simulated::world::World;
 use crate::simulated::{Broken, InjectedBug};
 use seeds::seeds;
@@ -85,6 +86,22 @@ fn an_old_disk_and_nodes_that_are_behind_lose_nothing_before_the_mark() {
     }
     assert!(!seeds.has_statistics() || behind >= seeds.count() / 2, "only {behind} disks were behind the mark");
     assert!((0..40).any(|seed| run(seed, InjectedBug::IgnoreMark).broken.contains_key(&Broken::Lost)));
+}
+
+#[test]
+fn one_sick_node_or_link_stops_nothing() {
+    let run = |seed, sickness, plant| {
+        let mut world = World::with_sick_node(seed, sickness, plant, seeds::is_repetition());
+        world.run();
+        world.broken
+    };
+    for seed in seeds!(70) {
+        let sickness = SICKNESSES[seed as usize % SICKNESSES.len()];
+        assert_eq!(run(seed, sickness, InjectedBug::Nothing), BTreeMap::new(), "seed {seed}: {sickness:?}");
+    }
+    for sickness in [Sickness::Deaf, Sickness::LosesLongMessages, Sickness::Full] {
+        assert!(run(0, sickness, InjectedBug::WaitForAll).contains_key(&Broken::NoProgress), "{sickness:?}");
+    }
 }
 
 #[test]

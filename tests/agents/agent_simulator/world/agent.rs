@@ -67,7 +67,8 @@ impl World {
             Effect::GiveUp { .. } => panic!("the agent of {me} gives up"),
             Effect::Survey(view) => {
                 node.surveyed = view;
-                let health = Health { disk: self.parts.disk(me), ..Health::default() };
+                let slow_hosts = Vec::from_iter(self.parts.culprit().cloned());
+                let health = Health { disk: self.parts.disk(me), slow_hosts, ..Health::default() };
                 return reply(Reply::Survey(Box::new(Survey { here: node.here.clone(), health, ..Survey::default() })));
             }
             Effect::Prepare | Effect::Place { .. } | Effect::Confirm { .. } if node.seen.is_none() => {
@@ -212,7 +213,7 @@ impl World {
         else {
             return;
         };
-        if !self.parts.connects(&machine.procs[from].host, &machine.procs[to].host) {
+        if !self.parts.carries_data(&machine.procs[from].host, &machine.procs[to].host) {
             return;
         }
         let generation = machine.procs[from].generation + 1;

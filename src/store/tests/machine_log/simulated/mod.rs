@@ -6,6 +6,7 @@ pub mod faults;
 pub mod flushes;
 pub mod host;
 pub mod images;
+pub mod sick_nodes;
 pub mod world;
 
 /// A violation of the protocol's guarantees.
@@ -21,7 +22,7 @@ pub enum Broken {
     NoSnapshot,
     /// A recovered log lacks the entry after a host's snapshot, whose machine has run up to that entry.
     SnapshotAhead,
-    /// After the end of the faults no host could go on.
+    /// No host could go on after the end of the faults, or with one sick node.
     NoProgress,
     /// After the end of the faults a node still has a damaged entry.
     NotRepaired,
@@ -65,4 +66,6 @@ pub enum InjectedBug {
     FlushAgain,
     /// A recovery is content with a read quorum, whatever the arbiter's mark says.
     IgnoreMark,
+    /// A host releases only what all nodes have.
+    WaitForAll,
 }

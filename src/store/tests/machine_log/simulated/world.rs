@@ -17,6 +17,7 @@ use lockstep_store::machine_log::{NodeId, Token, recovery, writer};
 
 use super::disk::Machine;
 use super::host::{Host, Role};
+use super::sick_nodes::Sickness;
 use super::{Broken, InjectedBug, images};
 
 pub const MS: u64 = 1_000_000;
@@ -58,6 +59,8 @@ pub enum Event {
     /// A node is lost for good.
     Loss(NodeId),
     OldDisk(images::Step),
+    /// See [`World::on_deadline`].
+    Deadline(Option<(usize, usize)>),
 }
 
 pub struct World {
@@ -83,6 +86,7 @@ pub struct World {
     /// One in so many messages is lost, and one in so many arrives twice.
     pub loss: u64,
     pub delay_ns: u64,
+    pub sick: Option<(NodeId, Sickness)>,
     /// What clients were told, by entry.
     pub told: Vec<u64>,
     /// The generation that released each of these entries first.
@@ -102,7 +106,7 @@ pub struct World {
 }
 
 /// The number under which a node sends to other nodes.
-fn as_peer(node: NodeId) -> Peer {
+pub fn as_peer(node: NodeId) -> Peer {
     Peer(1_000_000 + node.0)
 }
 
@@ -135,6 +139,7 @@ impl World {
             cuts: BTreeMap::new(),
             loss: if random.one_in(2) { u64::MAX } else { random.range(5, 60) },
             delay_ns: random.range(MS / 10, 8 * MS),
+            sick: None,
             told: vec![],
             told_by: vec![],
             recovered: BTreeMap::new(),
@@ -190,7 +195,7 @@ impl World {
         }
     }
 
-    fn expect(&mut self, promise: bool, otherwise: Broken) {
+    pub fn expect(&mut self, promise: bool, otherwise: Broken) {
         if !promise {
             self.log(|| format!("BROKEN: {otherwise:?}"));
             self.broken.entry(otherwise).or_insert(self.now);
@@ -244,7 +249,7 @@ impl World {
     fn paused_until(&self, event: &Event) -> u64 {
         match event {
             Event::Request(node, ..) | Event::Flushed { node, .. } => {
-                self.machines.get(node).map_or(0, |machine| machine.paused_until)
+                self.machines.get(node).map_or(0, |machine| machine.paused_until).max(self.starved_until(*node))
             }
             Event::Reply(host, ..) | Event::Tick(host) | Event::Work(host) | Event::Configuration(host, _) => {
                 self.hosts.get(host).map_or(0, |host| host.paused_until)
@@ -258,6 +263,7 @@ impl World {
             | Event::Takeover
             | Event::Heal
             | Event::OldDisk(_)
+            | Event::Deadline(_)
             | Event::Loss(_) => 0,
         }
     }
@@ -324,6 +330,7 @@ impl World {
             Event::Takeover => self.take_over(),
             Event::Loss(node) => self.lose(node),
             Event::OldDisk(step) => self.on_old_disk(step),
+            Event::Deadline(began_with) => self.on_deadline(began_with),
             Event::Heal => {
                 self.heal();
                 self.told_at_heal = self.told.len();
@@ -335,7 +342,7 @@ impl World {
     /// Sends a message over the network.
     fn send(&mut self, between: (u64, NodeId), make: impl Fn() -> Event) {
         let is_cut = self.cuts.get(&between).is_some_and(|until| *until > self.now);
-        if is_cut || (!self.healed && self.random.one_in(self.loss)) {
+        if is_cut || self.is_lost_by_sickness(&make) || (!self.healed && self.random.one_in(self.loss)) {
             return;
         }
         for _ in 0..if !self.healed && self.random.one_in(self.loss) { 2 } else { 1 } {

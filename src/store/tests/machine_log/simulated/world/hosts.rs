@@ -177,10 +177,12 @@ impl World {
     /// Tells clients what may be told.
     pub(super) fn release(&mut self, generation: u64) {
         let plant = self.plant;
+        let everywhere = || self.machines.values().map(|it| it.node.state().log.end).min().unwrap_or(0);
         let Some(host) = self.hosts.get_mut(&generation).filter(|host| host.is_live()) else { return };
         let appended = host.log.len() as u64;
         let until = match plant {
             InjectedBug::ReleaseOnAppended => appended,
+            InjectedBug::WaitForAll => host.durable.min(everywhere()),
             _ => host.durable,
         };
         let range = host.released..until.min(appended);
