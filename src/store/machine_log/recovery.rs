@@ -8,8 +8,9 @@
 //!
 //! Perhaps only one node has the last entries of that log. Without them the new generation could never begin, so they
 //! are copied to a write quorum first. If that node is lost before, they were never durable, and the search begins
-//! anew. Both go on in another epoch: nodes then refuse copies that are still under way. If much is to be copied, the
-//! new generation does not wait for it, and depends on that node until it is done.
+//! anew. Both go on in another epoch: nodes then refuse copies that are still under way. If the copy takes long, the
+//! search begins anew without that node, whose link may carry only short messages. If the others are too few for that,
+//! the new generation begins, and depends on that node until the copy is done.
 //!
 //! A node whose disk was restored from an earlier image has forgotten durable entries. So a read quorum whose log ends
 //! before the [mark](crate::marks) is not enough, and the recovery waits for more nodes.
@@ -87,8 +88,11 @@ pub struct Recovery {
     sealed: BTreeMap<NodeId, Extent>,
     /// Copies the log that was found, as it is, to a write quorum.
     copying: Option<Box<Writer>>,
-    /// When the new generation begins without the copies, ns.
+    /// When it stops waiting for the copies, or for a read quorum without the `shunned` nodes, ns.
     copying_ends: u64,
+    /// The nodes whose entries could not be copied in time.
+    shunned: Vec<NodeId>,
+    has_shunned: bool,
     /// The log that was copied.
     copied: Option<Extent>,
     again_at: u64,
@@ -109,6 +113,8 @@ impl Recovery {
             sealed: BTreeMap::new(),
             copying: None,
             copying_ends: 0,
+            shunned: Vec::new(),
+            has_shunned: false,
             copied: None,
             again_at: 0,
             is_over: false,
@@ -205,7 +211,11 @@ impl Recovery {
     fn seal(&mut self, now: u64, out: &mut Vec<Action>) {
         self.again_at = now.saturating_add(self.retry_ns);
         let Some(configuration) = self.configuration.as_ref().filter(|_| self.copying.is_none()) else { return };
-        let silent = configuration.members().filter(|member| !self.sealed.contains_key(&member.node));
+        if now >= self.copying_ends {
+            self.shunned.clear();
+        }
+        let is_wanted = |node| !self.sealed.contains_key(&node) && !self.shunned.contains(&node);
+        let silent = configuration.members().filter(|member| is_wanted(member.node));
         let request = Request { token: configuration.token(), body: RequestBody::Seal };
         out.extend(silent.map(|member| Action::Send { to: member.node, request: request.clone() }));
     }
@@ -261,7 +271,16 @@ impl Recovery {
         let answering: Vec<NodeProgress> = writer.nodes().filter(|node| !node.is_unreachable).collect();
         let is_there = answering.iter().any(|node| node.stored >= Some(log.end));
         if is_there && now >= self.copying_ends {
-            self.copied = Some(log.clone());
+            let (holders, others): (Vec<_>, Vec<NodeProgress>) =
+                answering.iter().partition(|node| node.stored >= Some(log.end));
+            let can_do_without = |node| others.iter().any(|other| other.node == node && other.stored.is_some());
+            // They have been shunned in vain if the others do not reach the mark.
+            if !self.has_shunned && writer.configuration().is_read_quorum(can_do_without) {
+                (self.shunned, self.has_shunned) = (holders.iter().map(|holder| holder.node).collect(), true);
+                self.copying_ends = now.saturating_add(self.retry_ns.saturating_mul(COPYING_PAUSES));
+            } else {
+                self.copied = Some(log.clone());
+            }
             self.end_copying(out);
         } else if !is_there
             && answering.iter().all(|node| node.stored.is_some())

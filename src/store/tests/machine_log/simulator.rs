@@ -95,11 +95,11 @@ fn one_sick_node_or_link_stops_nothing() {
         world.run();
         world.broken
     };
-    for seed in seeds!(70) {
+    for seed in seeds!(80) {
         let sickness = SICKNESSES[seed as usize % SICKNESSES.len()];
         assert_eq!(run(seed, sickness, InjectedBug::Nothing), BTreeMap::new(), "seed {seed}: {sickness:?}");
     }
-    for sickness in [Sickness::Deaf, Sickness::LosesLongMessages, Sickness::Full] {
+    for sickness in [Sickness::Deaf, Sickness::Full] {
         assert!(run(0, sickness, InjectedBug::WaitForAll).contains_key(&Broken::NoProgress), "{sickness:?}");
     }
 }

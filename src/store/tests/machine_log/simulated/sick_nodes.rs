@@ -3,11 +3,11 @@
 use lockstep_store::machine_log::NodeId;
 use lockstep_store::machine_log::message::{ReplyBody, RequestBody};
 
-use super::world::{END, Event, MS, World};
+use super::world::{END, Event, MS, World, as_peer};
 use super::{Broken, InjectedBug};
 
 /// A host must release something in each such time that begins after its takeover.
-const MAX_PAUSE: u64 = 800 * MS;
+const MAX_PAUSE: u64 = 1_400 * MS;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Sickness {
@@ -19,15 +19,17 @@ pub enum Sickness {
     Lossy,
     /// It loses those with entries.
     LosesLongMessages,
+    /// The same, but the first writer is on its host. That loses the machine soon.
+    TrapsWriter,
     SlowDisk,
     /// It runs for 20 ms of every 600.
     Starved,
     Full,
 }
 
-pub const SICKNESSES: [Sickness; 7] = {
-    use Sickness::{Deaf, Full, LosesLongMessages, Lossy, Mute, SlowDisk, Starved};
-    [Deaf, Mute, Lossy, LosesLongMessages, SlowDisk, Starved, Full]
+pub const SICKNESSES: [Sickness; 8] = {
+    use Sickness::{Deaf, Full, LosesLongMessages, Lossy, Mute, SlowDisk, Starved, TrapsWriter};
+    [Deaf, Mute, Lossy, LosesLongMessages, TrapsWriter, SlowDisk, Starved, Full]
 };
 
 impl World {
@@ -42,9 +44,10 @@ impl World {
         match sickness {
             Sickness::SlowDisk => machine.flush_ns = 1_500 * MS,
             Sickness::Full => machine.full_until = END,
+            Sickness::TrapsWriter => world.after(600 * MS, Event::Takeover),
             _ => {}
         }
-        (0..END / MAX_PAUSE * 4).for_each(|step| world.after(step * MAX_PAUSE / 4, Event::Deadline(None)));
+        (0..END).step_by(50 * MS as usize).for_each(|at| world.after(at, Event::Deadline(None)));
         world
     }
 
@@ -57,14 +60,14 @@ impl World {
     /// Whether the sick node's link loses this message.
     pub fn is_lost_by_sickness(&mut self, message: impl Fn() -> Event) -> bool {
         let Some((sick, sickness)) = self.sick else { return false };
-        let (is_incoming, is_outgoing, is_long) = match message() {
+        let (is_incoming, is_outgoing, is_long, peer) = match message() {
             Event::Request(to, from, request) => {
                 let has_entries = matches!(request.body, RequestBody::Append { batches, .. } if !batches.is_empty());
-                (to == sick, from == super::world::as_peer(sick), has_entries)
+                (to == sick, from == as_peer(sick), has_entries, from.0)
             }
             Event::Reply(to, from, reply) => {
                 let has_entries = matches!(reply.body, ReplyBody::Entries { batches, .. } if !batches.is_empty());
-                (to == super::world::as_peer(sick).0, from == sick, has_entries)
+                (to == as_peer(sick).0, from == sick, has_entries, to)
             }
             _ => unreachable!("it is no message"),
         };
@@ -73,6 +76,7 @@ impl World {
             Sickness::Mute => is_outgoing,
             Sickness::Lossy => (is_incoming || is_outgoing) && self.random.one_in(3),
             Sickness::LosesLongMessages => (is_incoming || is_outgoing) && is_long,
+            Sickness::TrapsWriter => (is_incoming || is_outgoing) != (peer == 1) && is_long,
             Sickness::SlowDisk | Sickness::Starved | Sickness::Full => false,
         }
     }
