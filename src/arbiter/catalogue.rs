@@ -22,7 +22,7 @@ const FOLDER: &str = "store";
 pub fn open(uri: &ArbiterUri) -> Result<Arc<dyn SharedValue>, ArbiterError> {
     Ok(match uri {
         ArbiterUri::File(directory) => Arc::new(ValueFile::open(directory, FOLDER, "catalogue")?),
-        ArbiterUri::ZooKeeper(ensemble) => over(zookeeper::Sessions::open(ensemble)?),
+        ArbiterUri::ZooKeeper(ensemble) => over(zookeeper::Sessions::shared(ensemble)?),
         ArbiterUri::Etcd(ensemble) => Arc::new(etcd::Etcd::open(ensemble)?.catalogue()),
     })
 }

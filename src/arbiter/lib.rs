@@ -208,7 +208,7 @@ pub fn open(uri: &ArbiterUri) -> Result<Opened, ArbiterError> {
     Ok(match uri {
         ArbiterUri::File(directory) => (Arc::new(register::RegisterFile::open(directory)?), None),
         ArbiterUri::ZooKeeper(ensemble) => {
-            let sessions = zookeeper::Sessions::open(ensemble)?;
+            let sessions = zookeeper::Sessions::shared(ensemble)?;
             (Arc::new(zookeeper::ZooKeeper::over(sessions.clone())), Some(sessions))
         }
         ArbiterUri::Etcd(ensemble) => (Arc::new(etcd::Etcd::open(ensemble)?), None),

@@ -21,7 +21,7 @@ mod server_session;
 mod tunnel;
 pub mod value;
 
-use std::sync::{Arc, OnceLock, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak, mpsc};
 
 use lockstep_os::task;
 use tokio::runtime::Handle;
@@ -100,6 +100,19 @@ impl Sessions {
             own_cluster::follow_arbiters(&ensemble, link)?;
         }
         Ok(Arc::new(Sessions { ensemble, uri: uri.clone(), news, lookout: OnceLock::new() }))
+    }
+
+    /// The same, but a process's users of the cluster's own arbiters share their sessions, each of which costs pings.
+    pub(crate) fn shared(uri: &EnsembleUri) -> Result<Arc<Self>, ArbiterError> {
+        static SHARED: Mutex<Weak<Sessions>> = Mutex::new(Weak::new());
+        if !uri.is_own_cluster() {
+            return Self::open(uri);
+        }
+        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+        match shared.upgrade().filter(|sessions| sessions.uri == *uri) {
+            Some(sessions) => Ok(sessions),
+            None => Self::open(uri).inspect(|sessions| *shared = Arc::downgrade(sessions)),
+        }
     }
 
     /// Returns any open session for requests; waits if there is none. Uses the server `but` only if there is no other.

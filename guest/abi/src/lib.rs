@@ -418,6 +418,13 @@ pub mod safepoint {
     /// it, again after each tick, and the host reads it at exits and ticks. Unless it is 0, the guest gets its periodic
     /// ticks only ten times a second while it waits, or gets hardly any processor time.
     pub const ALARM_NS: u64 = 16;
+    /// Offset of a word (u64) that the guest sets to [`TICKLESS_MAGIC`] with its alarm. While it waits, it then gets
+    /// ticks only for the alarm, and when the host has a reason, such as a step of the wall clock.
+    #[doc(hidden)]
+    pub const TICKLESS: u64 = 88;
+    /// See [`TICKLESS`].
+    #[doc(hidden)]
+    pub const TICKLESS_MAGIC: u64 = u64::from_le_bytes(*b"tickless");
     /// See [`SHOWN`]: the begin and the end of system calls.
     pub const CALLS: u64 = 1;
     /// See [`SHOWN`]: all events of threads.

@@ -116,6 +116,7 @@ const DEVICES: sched::Devices = sched::Devices {
         operator::poll();
         pressure::watch();
         ram_files::poll();
+        fs::named::poll();
         vitals::touch_watchdog();
         if time::power_button_pressed() {
             fs::volume::expect_the_end();

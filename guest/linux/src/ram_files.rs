@@ -14,6 +14,7 @@ use crate::fs::{Dentry, FileId, Node};
 use crate::memory::frames::{self, PAGE};
 use crate::memory::pages;
 use crate::process::{self, Process};
+use crate::sched::Reminder;
 use crate::{clock, vitals};
 
 const UPDATE_INTERVAL_NS: u64 = 2_000_000_000;
@@ -28,6 +29,9 @@ const MAX_PATH_BYTES: usize = FILES_BYTES / MAX_FILES - 32;
 
 static NEXT_UPDATE_NS: AtomicU64 = AtomicU64::new(0);
 static NEXT_SCAN_NS: AtomicU64 = AtomicU64::new(0);
+/// The free frames at the last scan.
+static SCANNED_FREE: AtomicU64 = AtomicU64::new(0);
+static REMINDER: Reminder = Reminder::new();
 
 /// Called between threads. Keeps the host's figures current.
 pub fn poll() {
@@ -36,6 +40,10 @@ pub fn poll() {
         NEXT_UPDATE_NS.store(now + UPDATE_INTERVAL_NS, Relaxed);
         update(now);
     }
+    // This may be the last poll for hours.
+    if frames::usage().0.abs_diff(SCANNED_FREE.load(Relaxed)) >= MIN_BYTES / PAGE / 2 {
+        REMINDER.set(NEXT_UPDATE_NS.load(Relaxed).max(NEXT_SCAN_NS.load(Relaxed)));
+    }
 }
 
 #[cold]
@@ -43,6 +51,7 @@ fn update(now: u64) {
     if now >= NEXT_SCAN_NS.load(Relaxed) {
         let Scan { bytes, largest, visits, .. } = Scan::all();
         NEXT_SCAN_NS.store(now + visits * REST_PER_VISIT_NS, Relaxed);
+        SCANNED_FREE.store(frames::usage().0, Relaxed);
         vitals::show_files(bytes, &String::from_iter(largest.iter().map(|it| format!("{} {}\n", it.bytes, it.path))));
     }
     let (free, total) = frames::usage();

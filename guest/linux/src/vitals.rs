@@ -4,7 +4,7 @@ use core::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
 
 use lockstep_abi::vitals::{DEFAULT_THRESHOLD_S, MAGIC, Vitals};
 
-/// The host reads it at ticks.
+/// The host reads it at ticks, and when the guest begins to wait.
 pub static VITALS: Vitals = Vitals {
     magic: MAGIC,
     heartbeat: AtomicU64::new(0),

@@ -88,12 +88,11 @@ pub(crate) fn before_time() {
     }
 }
 
-/// Stores the time of the [alarm](abi::safepoint::ALARM_NS).
-pub(crate) fn store_alarm(clock_ns: u64) {
-    // SAFETY: a word of the page that only the guest writes.
-    unsafe {
-        LOCKSTEP_SAFEPOINT.0.get().cast::<u64>().byte_add(abi::safepoint::ALARM_NS as usize).write_volatile(clock_ns)
-    }
+/// Stores a word of the page that only the guest writes.
+pub(crate) fn store<const OFFSET: u64>(value: u64) {
+    const { assert!(OFFSET == abi::safepoint::ALARM_NS || OFFSET == abi::safepoint::TICKLESS) };
+    // SAFETY: both words lie in the page.
+    unsafe { LOCKSTEP_SAFEPOINT.0.get().cast::<u64>().byte_add(OFFSET as usize).write_volatile(value) }
 }
 
 /// Shows the host a [thread](abi::thread) and what happens to it, if the host wants to see events of this `level`: see

@@ -2,6 +2,7 @@
 
 use crate::{gate, pv, ring0, safepoint};
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use lockstep_abi::safepoint::{ALARM_NS, TICKLESS, TICKLESS_MAGIC};
 use lockstep_abi::{PIT_HZ, port, pv as registers, time as record};
 
 /// Ticks per second, unless the command line has `hz=N`.
@@ -79,10 +80,16 @@ pub fn recent_clock_ns() -> u64 {
     coarse_clock_ns()
 }
 
-/// Asks for a tick when the clock reaches this time, or for none with `u64::MAX`. See
-/// [`ALARM_NS`](lockstep_abi::safepoint::ALARM_NS).
+/// Asks for a tick when the clock reaches this time, or for none with `u64::MAX`. See [`ALARM_NS`].
 pub fn set_alarm(clock_ns: u64) {
-    safepoint::store_alarm(clock_ns);
+    safepoint::store::<ALARM_NS>(clock_ns);
+}
+
+/// The same for a guest that needs no other tick while it waits.
+#[doc(hidden)]
+pub fn set_tickless_alarm(clock_ns: u64) {
+    safepoint::store::<TICKLESS>(TICKLESS_MAGIC);
+    set_alarm(clock_ns);
 }
 
 /// The wall clock: nanoseconds since 1970 UTC, or `None` on a machine without one. Follows the host's wall clock, and

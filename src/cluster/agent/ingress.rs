@@ -130,7 +130,7 @@ impl Ingress {
 /// Keeps the ports open until `stop` completes. An agent's ingress has a `report`: the file that gets the reasons for
 /// closed ports. It also ends when no VM has ports.
 pub async fn run(sessions: Arc<Sessions>, report: Option<&Path>, stop: impl Future<Output = ()>) {
-    let following = Following::start(sessions);
+    let following = if report.is_some() { Following::relaxed(sessions) } else { Following::start(sessions) };
     let (mut views, mut stop) = (following.views(), pin!(stop));
     let (mut ingress, mut printed, mut pulse) = (Ingress::default(), None, Pulse::default());
     let (mut reporting, mut reported, mut has_failed) = (Background::default(), None, false);

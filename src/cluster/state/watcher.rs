@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockstep_arbiter::ensemble::{PATIENCE, Server};
-use lockstep_arbiter::zookeeper::{Session, Sessions};
+use lockstep_arbiter::zookeeper::{ServerSession, Session, Sessions};
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_os::task;
 use tokio::sync::{Notify, watch};
@@ -59,9 +59,18 @@ impl Following {
 
     /// The same, with another time between two reads of everything.
     pub(crate) fn reading_every(sessions: Arc<Sessions>, every: Duration) -> Self {
+        Self::with(sessions, every, Pace::Prompt)
+    }
+
+    /// The same for a daemon beside an arbiter, which can afford to notice seconds late that this hangs.
+    pub(crate) fn relaxed(sessions: Arc<Sessions>) -> Self {
+        Self::with(sessions, READ_EVERY, Pace::Relaxed)
+    }
+
+    fn with(sessions: Arc<Sessions>, every: Duration, pace: Pace) -> Self {
         let (sender, views) = watch::channel::<ViewResult>(Err(Arc::new(sessions.no_answer().into())));
         let renew = Arc::new(Notify::new());
-        let task = sessions.handle().clone().spawn(task::any(follow(sessions, sender, renew.clone(), every)));
+        let task = sessions.handle().clone().spawn(task::any(follow(sessions, sender, renew.clone(), every, pace)));
         Following { views, renew, task }
     }
 
@@ -82,10 +91,44 @@ impl Drop for Following {
     }
 }
 
-async fn follow(sessions: Arc<Sessions>, sender: watch::Sender<ViewResult>, renew: Arc<Notify>, every: Duration) {
+/// Which sessions carry the watches. A prompt one costs five pings a second.
+#[derive(Clone, Copy)]
+enum Pace {
+    Prompt,
+    Relaxed,
+}
+
+impl Pace {
+    async fn session(self, sessions: &Sessions, but: Option<&str>) -> (Arc<ServerSession>, Session) {
+        match self {
+            Pace::Prompt => sessions.prompt(but).await,
+            Pace::Relaxed => sessions.any(but).await,
+        }
+    }
+
+    /// Waits until there is a better session than the one through `link`.
+    async fn superseded(self, sessions: &Sessions, link: &Arc<ServerSession>) {
+        match self {
+            Pace::Prompt => sessions.superseded(link).await,
+            Pace::Relaxed => {
+                while link.is_near() || !sessions.any(None).await.0.is_near() {
+                    sleep(READ_EVERY).await;
+                }
+            }
+        }
+    }
+}
+
+async fn follow(
+    sessions: Arc<Sessions>,
+    sender: watch::Sender<ViewResult>,
+    renew: Arc<Notify>,
+    every: Duration,
+    pace: Pace,
+) {
     let mut but = None;
     loop {
-        let (link, session) = match timeout(PATIENCE, sessions.prompt(but.as_deref())).await {
+        let (link, session) = match timeout(PATIENCE, pace.session(&sessions, but.as_deref())).await {
             Ok(found) => found,
             Err(_) => {
                 let _ = sender.send(Err(Arc::new(sessions.no_answer().into())));
@@ -95,7 +138,7 @@ async fn follow(sessions: Arc<Sessions>, sender: watch::Sender<ViewResult>, rene
         let ended = tokio::select! {
             Err(error) = follow_through(&sessions, &session, &sender, &renew, every) => Some(error),
             () = session.gone() => None,
-            () = sessions.superseded(&link) => {
+            () = pace.superseded(&sessions, &link) => {
                 but = None;
                 continue;
             }

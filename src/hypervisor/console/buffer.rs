@@ -349,6 +349,11 @@ impl ConsoleBuffer {
         self.lock().stored_at_ns = Some(boot_clock_ns());
     }
 
+    /// They stay up to date until the next [change](Self::changed).
+    pub(super) fn note_resting(&self) {
+        self.lock().stored_at_ns = Some(u64::MAX);
+    }
+
     pub(super) fn container_names(&self) -> Vec<String> {
         self.lock().container_names.clone()
     }

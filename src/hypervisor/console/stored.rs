@@ -10,8 +10,10 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use lockstep_abi::streams::{ERROR, HEADER_BYTES};
@@ -33,7 +35,7 @@ pub const MAX_TIMES_BYTES: u64 = SEGMENT_BYTES * Times::MARK_BYTES as u64;
 const TIMES: &str = ".times";
 /// How many segments of a VM a host keeps.
 const KEPT_SEGMENTS: usize = 64;
-/// The time between two looks at the console.
+/// The least time between two looks at the console.
 const PAUSE: Duration = Duration::from_millis(100);
 /// The same while the guest writes much, and may be waiting for the files.
 const BUSY_PAUSE: Duration = Duration::from_millis(10);
@@ -195,9 +197,85 @@ impl Writer {
     }
 }
 
+/// What the thread waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Signal {
+    /// The console may have new output.
+    Changed,
+    Finish {
+        has_ended: bool,
+    },
+}
+
+/// Ends the rest of a thread whose files end at `end`.
+struct Rest {
+    console: Arc<ConsoleBuffer>,
+    end: (u64, u64),
+    signals: mpsc::Sender<Signal>,
+}
+
+impl Wake for Rest {
+    fn wake(self: Arc<Self>) {
+        // The thread may not run at once, and the guest goes on writing.
+        self.console.note_stored();
+        self.console.pace_by_files(self.end);
+        let _ = self.signals.send(Signal::Changed);
+    }
+}
+
+/// Makes the thread finish when it is dropped, with this value of `has_ended`.
+struct Finish(mpsc::Sender<Signal>, bool);
+
+impl Drop for Finish {
+    fn drop(&mut self) {
+        // This fails only after a panic of the thread, which was reported.
+        let _ = self.0.send(Signal::Finish { has_ended: self.1 });
+    }
+}
+
+/// Stores the output until it gets [`Signal::Finish`].
+fn store(
+    console: &Arc<ConsoleBuffer>,
+    mut writer: Writer,
+    signals: &mpsc::Sender<Signal>,
+    inbox: &mpsc::Receiver<Signal>,
+) {
+    let (mut signal, mut was_live, mut has_failed) = (Signal::Changed, false, false);
+    loop {
+        // It notices all changes from here on.
+        let changed = pin!(console.changed());
+        let (is_live, before) = (console.is_live(), writer.end.1);
+        if is_live || was_live || signal == (Signal::Finish { has_ended: true }) {
+            let written = writer.catch_up(console);
+            if let (Err(error), false) = (&written, has_failed) {
+                tracing::warn!(%error, "cannot store the guest's output in {}", writer.directory.display());
+            }
+            has_failed = written.is_err();
+        }
+        if !has_failed {
+            console.note_stored();
+        }
+        if signal != Signal::Changed {
+            return;
+        }
+        was_live = is_live;
+        let pause = if writer.end.1.abs_diff(before) < SEGMENT_BYTES { PAUSE } else { BUSY_PAUSE };
+        signal = inbox.recv_timeout(pause).unwrap_or(Signal::Changed);
+        if signal == Signal::Changed && !has_failed {
+            let waker =
+                Waker::from(Arc::new(Rest { console: console.clone(), end: writer.end, signals: signals.clone() }));
+            console.note_resting();
+            match changed.poll(&mut Context::from_waker(&waker)).is_ready() {
+                true => console.note_stored(),
+                false => signal = inbox.recv().expect("this thread has a sender"),
+            }
+        }
+    }
+}
+
 /// A thread that stores a console's output while this host runs the guest. The output rule holds for the files too.
 pub struct Storing {
-    finish: mpsc::Sender<bool>,
+    finish: Finish,
     /// Closes when the thread ends. The lock only makes this type `Sync`.
     ended: Mutex<mpsc::Receiver<()>>,
 }
@@ -205,41 +283,20 @@ pub struct Storing {
 impl Storing {
     /// Starts to write into this directory.
     pub fn start(console: Arc<ConsoleBuffer>, directory: PathBuf) -> io::Result<Self> {
-        let (finish, finished) = mpsc::channel();
-        let (runs, ended) = mpsc::channel();
+        let ((signals, inbox), (runs, ended)) = (mpsc::channel(), mpsc::channel());
+        let finish = Finish(signals.clone(), false);
         console.note_stored();
-        let store = move || {
+        std::thread::Builder::new().name("logs".into()).spawn(move || {
             let _runs = runs;
-            let (mut writer, mut has_failed) = (Writer { directory, ..Writer::default() }, false);
-            let (mut was_live, mut pause) = (false, PAUSE);
-            loop {
-                let (end, before) = (finished.recv_timeout(pause), writer.end.1);
-                let is_live = console.is_live();
-                if is_live || was_live || end == Ok(true) {
-                    let written = writer.catch_up(&console);
-                    if let (Err(error), false) = (&written, has_failed) {
-                        tracing::warn!(%error, "cannot store the guest's output in {}", writer.directory.display());
-                    }
-                    has_failed = written.is_err();
-                }
-                if !has_failed {
-                    console.note_stored();
-                }
-                was_live = is_live;
-                pause = if writer.end.1.abs_diff(before) < SEGMENT_BYTES { PAUSE } else { BUSY_PAUSE };
-                if end != Err(RecvTimeoutError::Timeout) {
-                    return;
-                }
-            }
-        };
-        std::thread::Builder::new().name("logs".into()).spawn(store)?;
+            store(&console, Writer { directory, ..Writer::default() }, &signals, &inbox);
+        })?;
         Ok(Storing { finish, ended: Mutex::new(ended) })
     }
 
     /// Writes the rest. If the guest `has_ended`, a backup stores its output too.
-    pub fn finish(self, has_ended: bool) {
-        // This fails only after a panic of the thread, which was reported.
-        let _ = self.finish.send(has_ended);
+    pub fn finish(mut self, has_ended: bool) {
+        self.finish.1 = has_ended;
+        drop(self.finish);
         let ended = self.ended.into_inner().unwrap_or_else(PoisonError::into_inner);
         if ended.recv_timeout(LAST_PATIENCE) == Err(RecvTimeoutError::Timeout) {
             tracing::warn!("the guest's last output is not stored: the disk does not answer");

@@ -2,6 +2,7 @@
 //! between the two ([role_switch]).
 
 pub mod captures;
+mod digest_times;
 pub mod file_log;
 pub mod recorder;
 pub mod replayer;

@@ -23,6 +23,7 @@ use lockstep_machine::machine::vitals::Vitals;
 use lockstep_machine::os::clock::{boot_clock_ns, wall_offset_ns};
 use lockstep_machine::os::host_events::{Captured, HostEvents};
 
+use super::digest_times::DigestTimes;
 use super::schedule::Schedule;
 use super::{Backends, has_flush};
 use crate::status::space::GuestMemory;
@@ -99,8 +100,7 @@ pub struct Recorder<L> {
     events: Arc<HostEvents>,
     backends: Backends,
     log: L,
-    digest_every_ns: u64,
-    last_digest_ns: u64,
+    digest_times: DigestTimes,
     digest_due: bool,
     /// The guest's offloads as last reported to the network.
     offloads: Option<Offloads>,
@@ -140,13 +140,13 @@ const WALL_EVERY_NS: u64 = 10_000_000;
 impl<L: Log> Recorder<L> {
     /// Takes input from `events` and `backends`, logs to `log`, and takes a digest about every `digest_every_ns`.
     pub fn new(events: Arc<HostEvents>, backends: Backends, log: L, digest_every_ns: u64) -> Self {
-        let last_digest_ns = events.now_ns();
+        let interval_ns = if L::DIGESTS { digest_every_ns } else { u64::MAX };
+        let digest_times = DigestTimes::new(interval_ns, events.now_ns(), events.idle_ns());
         Recorder {
             events,
             backends,
             log,
-            digest_every_ns,
-            last_digest_ns,
+            digest_times,
             digest_due: false,
             offloads: None,
             time_due: true,
@@ -184,7 +184,21 @@ impl<L: Log> Recorder<L> {
     }
 
     fn log(&mut self, at: ExecutionPoint, body: Body) -> Result<u64, Halt> {
+        if matches!(body, Body::Output { .. } | Body::Sent { .. }) {
+            self.note_io();
+        }
         self.log.append(&Entry { at, body })
+    }
+
+    fn note_io(&mut self) {
+        if self.digest_times.on_io() {
+            self.want_tick();
+        }
+    }
+
+    /// A tickless guest gets the ticks that this host needs.
+    fn want_tick(&self) {
+        self.events.want_tick(if self.health_waits_at.is_some() { 0 } else { self.digest_times.tick_wanted_ns() });
     }
 
     /// Takes and logs input for the console or for `exec`, as far as there is room. Neither waits for the other's room.
@@ -387,8 +401,9 @@ impl<L: Log> Recorder<L> {
 
     /// Digests are taken at ticks: the timer thread has stopped the guest there anyway, so this costs the least.
     fn schedule_digest(&mut self) {
-        let now = self.events.now_ns();
-        self.digest_due = L::DIGESTS && now.saturating_sub(self.last_digest_ns) >= self.digest_every_ns;
+        let events = &self.events;
+        self.digest_due = self.digest_times.is_due(events.now_ns(), events.idle_ns(), events.is_tickless());
+        self.want_tick();
     }
 }
 
@@ -431,6 +446,7 @@ impl<L: Log> Inputs for Recorder<L> {
     fn observe(&mut self, kernel: KernelState) {
         if std::mem::replace(&mut self.kernel, kernel).health != kernel.health {
             self.health_waits_at = Some(self.log.position().entries());
+            self.want_tick();
         }
         if self.health_waits_at.take_if(|entry| *entry <= self.backends.disk.stable_below()).is_some() {
             self.backends.console.health(kernel.health);
@@ -441,7 +457,11 @@ impl<L: Log> Inputs for Recorder<L> {
         let event = self.next_event(at, ready)?;
         match &event {
             None => return self.time(at, ready),
-            Some(Event::Tick | Event::Console(_) | Event::Packets(_) | Event::Disk(_)) => self.time_due = true,
+            Some(Event::Tick) => self.time_due = true,
+            Some(Event::Console(_) | Event::Packets(_) | Event::Disk(_)) => {
+                self.time_due = true;
+                self.note_io();
+            }
             // A pause may have taken any length of time.
             Some(Event::Control(_)) => (self.time_due, self.wall_seen_ns) = (true, None),
             Some(Event::Clock(_) | Event::WallClock(_) | Event::Preemption(_)) => {}
@@ -547,7 +567,8 @@ impl<L: Log> Outputs for Recorder<L> {
 
     fn digest(&mut self, at: ExecutionPoint, digest: Digest) -> Result<(), Halt> {
         // Measured from the end of the digest, so that the guest always runs in between.
-        self.last_digest_ns = self.events.now_ns();
+        self.digest_times.on_digest(self.events.now_ns(), self.events.idle_ns());
+        self.want_tick();
         self.log(at, Body::Digest(Box::new(digest))).map(|_| ())
     }
 

@@ -158,7 +158,7 @@ struct Prober {
 
 impl Prober {
     /// A read or a check makes each server of an ensemble write to its disk, so this many probes in a row only peek.
-    const PEEKS: u32 = 29;
+    const PEEKS: u32 = 299;
 
     /// Reads the register, and fails if no claim could replace what it holds.
     fn probe(&mut self) -> Result<Option<Claim>, ArbiterError> {
@@ -471,7 +471,7 @@ mod tests {
         let mut prober = Prober { arbiter: arbiter.clone(), vm: "vm".into(), last: None };
         assert_eq!(prober.probe().unwrap(), claim(1));
         arbiter.fails.store(true, SeqCst);
-        assert_eq!((0..100).take_while(|_| prober.probe().is_ok()).count(), Prober::PEEKS as usize);
+        assert_eq!((0..1000).take_while(|_| prober.probe().is_ok()).count(), Prober::PEEKS as usize);
         assert!(prober.probe().is_err(), "no peek ends a failure");
         arbiter.fails.store(false, SeqCst);
         *arbiter.holds.lock().unwrap() = claim(2);

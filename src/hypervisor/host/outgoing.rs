@@ -11,6 +11,7 @@ use lockstep_machine::log::summary::Total;
 use lockstep_machine::machine::interface::Halt;
 use tokio::sync::{Notify, oneshot};
 
+use super::HORIZON_EVERY;
 use super::gathering::{Gathered, Gathering};
 use crate::execution::recorder::Log;
 use crate::execution::schedule::Schedule;
@@ -58,12 +59,37 @@ struct State {
     waits: bool,
     /// See [`Outgoing::set_resting`].
     resting: bool,
+    waking: Waking,
     /// The awaited entries of `batch`.
     gathered: Gathered,
     /// See [`Outgoing::locate_next`].
     locator: Option<oneshot::Sender<Place>>,
     /// With checkpoints: awaited entries demand the next one.
     schedule: Option<Arc<Schedule>>,
+}
+
+/// Tells the brief work of an idle guest on its timers, for which the backup can wait until the next heartbeat.
+#[derive(Clone, Copy, Default)]
+enum Waking {
+    Waits,
+    /// It has logged only the time since it was woken.
+    Since(Instant),
+    #[default]
+    Works,
+}
+
+impl Waking {
+    /// Returns whether the work is still brief with this entry.
+    fn add(&mut self, body: &Body) -> bool {
+        let is_time =
+            matches!(body, Body::Tick | Body::Clock(_) | Body::WallClock(_) | Body::Answer(_) | Body::Digest(_));
+        *self = match *self {
+            Waking::Waits if is_time => Waking::Since(Instant::now()),
+            Waking::Since(woken) if is_time && woken.elapsed() < HORIZON_EVERY => Waking::Since(woken),
+            Waking::Waits | Waking::Since(_) | Waking::Works => Waking::Works,
+        };
+        matches!(self, Waking::Since(_))
+    }
 }
 
 /// Where an entry is among the batches.
@@ -127,7 +153,9 @@ impl Outgoing {
         total.bytes += (state.batch.bytes.len() - before) as u64;
         let number = state.next - 1;
         let is_urgent = is_awaited && state.gathered.is_urgent();
-        let wakes = std::mem::take(&mut state.resting) || is_urgent || state.batch.bytes.len() > WORTH_A_FRAME;
+        let may_rest = state.waking.add(&entry.body) && !is_awaited;
+        let wakes =
+            !may_rest && std::mem::take(&mut state.resting) || is_urgent || state.batch.bytes.len() > WORTH_A_FRAME;
         let schedule = state.schedule.as_ref().filter(|_| is_awaited).cloned();
         drop(guard);
         schedule.iter().for_each(|schedule| schedule.note_output());
@@ -211,8 +239,8 @@ impl Outgoing {
         self.ready.notified().await;
     }
 
-    /// Channel thread: sets whether the next entry wakes it, urgent or not, because it does not look for entries until
-    /// then.
+    /// Channel thread: sets whether the next entry wakes it, urgent or not, because it looks for entries only at its
+    /// heartbeats. Those of a [brief waking](Waking) wait for that.
     pub fn set_resting(&self, resting: bool) {
         self.state().resting = resting;
     }
@@ -229,7 +257,7 @@ impl Outgoing {
         self.rest_ends.notified().await;
     }
 
-    /// Channel thread: whether it [rests](Self::set_resting), and there was no entry since.
+    /// Channel thread: whether it [rests](Self::set_resting), and no entry has woken it since.
     pub fn is_resting(&self) -> bool {
         self.state().resting
     }
@@ -341,6 +369,7 @@ impl Log for OutgoingLog {
     }
 
     fn idle(&mut self) {
+        self.0.state().waking = Waking::Waits;
         self.0.change_gathered(Gathered::on_idle);
     }
 

@@ -34,7 +34,7 @@ use super::guest::{Guest, Mode, Recording, VcpuReport};
 use super::machine_log::snapshots::SnapshotThread;
 use super::machine_log::{HostLog, News};
 use super::outgoing::Batch;
-use super::state::{HostState, NextRole, refuse};
+use super::state::{self, HostState, NextRole, refuse};
 use super::{PairError, log_copy};
 use crate::migration::source::{self, Sent, Source};
 use crate::net::forwarded;
@@ -295,7 +295,10 @@ impl RoleDriver for Driver<'_> {
                 self.host.backends.let_out_stable();
                 Ok(())
             }
-            event = self.host.next(self.protocol.next_deadline()) => self.on_event(event),
+            event = self.host.next(self.protocol.next_deadline()) => match event {
+                state::Event::Time if outgoing.is_resting() => self.on_time_at_rest(),
+                event => self.on_event(event),
+            },
             order = relay::next_order(&mut self.role.orders) => {
                 self.on_order(&order);
                 Ok(())

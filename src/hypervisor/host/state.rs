@@ -40,8 +40,8 @@ pub(super) const STOP_PATIENCE: Duration = Duration::from_secs(5);
 /// Time between two updates of the status, ns. They follow other events, to save wake-ups.
 const REFRESH_NS: u64 = 20_000_000;
 
-/// The same if there are no other events, ns. The ticks of an idle guest come sooner.
-const IDLE_REFRESH_NS: u64 = 125_000_000;
+/// The same if there are no other events, ns. The heartbeats of an idle pair come sooner.
+const IDLE_REFRESH_NS: u64 = 250_000_000;
 
 /// An event for a host in either role.
 pub(super) enum Event {

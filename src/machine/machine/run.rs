@@ -270,6 +270,8 @@ impl Machine {
             };
             if ready.idle {
                 self.watchdog.reset();
+                // No tick may follow for hours.
+                self.devices.streams.vitals(&self.memory).inspect(|vitals| interface.observe_vitals(vitals));
             }
             let (streams, memory) = (&self.devices.streams, &self.memory);
             interface.observe(streams.kernel_state(memory));

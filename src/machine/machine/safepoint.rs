@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::execution_point::ExecutionPoint;
 use super::memory::Memory;
 use lockstep_abi::safepoint::{
-    ALARM_NS, COUNT, HAS_TLB, HIDDEN_EVENTS, HIDDEN_SUBJECTS, LIMIT, SHOWN, SUBJECTS, TIME_IS_OLD, TIME_READ,
+    ALARM_NS, COUNT, HAS_TLB, HIDDEN_EVENTS, HIDDEN_SUBJECTS, LIMIT, SHOWN, SUBJECTS, TICKLESS, TICKLESS_MAGIC,
+    TIME_IS_OLD, TIME_READ,
 };
 use vm_memory::{Address, GuestAddress, GuestMemoryBackend};
 
@@ -231,6 +232,11 @@ impl Safepoints {
     /// The time of the guest's clock at which it wants an extra tick; `None` if it does not use the alarm.
     pub(crate) fn alarm_ns(&self) -> Option<u64> {
         self.word(ALARM_NS).map(|word| word.load(Ordering::SeqCst)).filter(|&alarm_ns| alarm_ns != 0)
+    }
+
+    /// Whether the guest needs no periodic tick while it waits.
+    pub(crate) fn is_tickless(&self) -> bool {
+        self.word(TICKLESS).is_some_and(|word| word.load(Ordering::SeqCst) == TICKLESS_MAGIC)
     }
 
     /// Exits counted so far.

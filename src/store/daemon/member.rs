@@ -35,10 +35,10 @@ use crate::wire::{Answer, Answered, Content, CopyState, NodeFrame, VolumeState};
 
 /// The time between two looks at the clock.
 const TICK: Duration = Duration::from_millis(50);
-/// The same while the volume is [calm](Calm).
-const CALM_TICK: Duration = Duration::from_millis(200);
-/// The least time between two pings, and between two reports to the managers, ns. It is a little less than
-/// [`CALM_TICK`], so that each of those ticks has both. Changes are reported at once.
+/// The same while the volume is [calm](Calm). Each of those ticks has a ping and a report, and a lease lasts for more
+/// than two.
+const CALM_TICK: Duration = Duration::from_millis(400);
+/// The least time between two pings, and between two reports to the managers, ns. Changes are reported at once.
 const REPORT_NS: u64 = 180_000_000;
 /// For how long a mark that was read lets the volume start from a disk, ns.
 const MARK_NS: u64 = 2_000_000_000;

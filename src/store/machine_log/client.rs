@@ -15,12 +15,13 @@ use crate::chain::storage::Version;
 use crate::link::{NodeConnection, Outgoing};
 use crate::wire::Caller;
 use bytes::Bytes;
+use lockstep_transport::timer::Pulse;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 pub use crate::catalogue::RegisterError;
 
@@ -346,8 +347,7 @@ async fn write(
 ) {
     let mut input = writer::Input::Start;
     let mut router = Router::new(connections.access.log);
-    let mut report = interval(REPORT_PAUSE);
-    report.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut pulse = Pulse::default();
     loop {
         let (mut actions, mut reached) = (Vec::new(), *progress.borrow());
         let (now, token) = (connections.now(), writer.token());
@@ -405,7 +405,7 @@ async fn write(
                 Event::Configuration(configuration) => writer::Input::Configuration(configuration),
             },
             () = connections.wait_until(writer.next_deadline()) => writer::Input::Tick,
-            _ = report.tick() => {
+            () = pulse.tick(REPORT_PAUSE) => {
                 reports.send_replace(LogState::of(&writer));
                 writer::Input::Tick
             }

@@ -29,7 +29,7 @@ use std::task::Poll;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, split};
 use tokio::runtime::{Builder, Handle};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking, yield_now};
 use tokio::time::{Instant, timeout};
 
@@ -355,12 +355,15 @@ async fn keep(
         *log.lock().expect("a panic ends this loop") = open(&mut is_left).map_err(|error| close(number, &error));
         let opened_at = Instant::now();
         let mut rests_until = opened_at;
-        while with(log, |_| Ok(())).is_some() {
+        while let Some(mut served) = with(log, |log| Ok(log.is_served.subscribe())) {
             if rests_until <= Instant::now() && !scrub(log).await {
                 rests_until = Instant::now() + LONGEST_REST.min(opened_at.elapsed() / 4);
             }
-            if !goes_on(SCRUB_PAUSE).await {
-                return;
+            tokio::select! {
+                goes_on = goes_on(SCRUB_PAUSE.max(rests_until - Instant::now())) => if !goes_on {
+                    return;
+                },
+                _ = served.changed() => {}
             }
         }
         if opened_at.elapsed() > LONGEST_PAUSE {
@@ -515,6 +518,8 @@ struct ServedLog {
     /// To nodes that have missed entries.
     links: BTreeMap<NodeId, NodeConnection<Request>>,
     addresses: Addresses,
+    /// Its receivers learn that the log was closed.
+    is_served: watch::Sender<()>,
 }
 
 impl ServedLog {
@@ -531,6 +536,7 @@ impl ServedLog {
             memory,
             links: BTreeMap::new(),
             addresses,
+            is_served: watch::Sender::default(),
         }
     }
 

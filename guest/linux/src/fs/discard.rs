@@ -65,6 +65,11 @@ pub(super) struct Discarder {
 }
 
 impl Discarder {
+    /// Whether there is nothing to discard.
+    pub(super) fn is_done(&self) -> bool {
+        self.passes.is_empty() && with_backlog(1).is_empty()
+    }
+
     /// Works until this time, and sleeps while it has nothing to do.
     pub(super) fn run_until(&mut self, end_ns: u64) {
         if self.passes.is_empty() {

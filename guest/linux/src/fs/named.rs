@@ -5,6 +5,7 @@ use alloc::collections::BTreeMap;
 use alloc::rc::Rc;
 use alloc::vec;
 use alloc::vec::Vec;
+use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use lockstep_abi::volumes::{SLOT_BYTES, STATUS};
 use lockstep_disk::SECTOR;
@@ -16,10 +17,12 @@ use super::disk::Disk;
 use super::volume::{self, Status, System, errno};
 use super::{Dentry, New, Node, TYPE, mode};
 use crate::errno::{Answer, EIO};
-use crate::{clock, random};
+use crate::{clock, random, sched};
 
 /// The time between two looks at the sizes. Each look puts a sector into the log.
 const WATCH_NS: u64 = 2_000_000_000;
+/// The same while no program changes a volume or asks for its space.
+const IDLE_WATCH_NS: u64 = 300_000_000_000;
 /// Bytes of a file that are copied at a time.
 const COPY_BYTES: u64 = 256 << 10;
 
@@ -41,10 +44,23 @@ pub extern "C" fn watch() -> ! {
     let (all, mut discarder) = (volume::volumes(), Discarder::default());
     loop {
         discarder.run_until(clock::now_ns() + WATCH_NS);
-        for volume in &all {
-            // The disk reports its failures itself, and the next look tries again.
-            let _ = volume.look();
+        let offset_ns = clock::wall_offset_ns();
+        // The disk reports its failures itself, and the next look tries again.
+        let unsettled = all.iter().filter(|volume| volume.look() != Ok(true)).count();
+        let is_idle = unsettled == 0 && discarder.is_done() && !all.iter().any(|volume| volume.has_changed());
+        if is_idle && offset_ns == clock::wall_offset_ns() {
+            sched::sleep(all[0].changes(), Some(clock::now_ns() + IDLE_WATCH_NS));
         }
+    }
+}
+
+/// Called between threads. A host that takes over changes the wall clock's offset, and must be told the volumes' usage.
+pub fn poll() {
+    static OFFSET_NS: AtomicU64 = AtomicU64::new(0);
+    let offset_ns = clock::wall_offset_ns();
+    if OFFSET_NS.load(Relaxed) != offset_ns {
+        OFFSET_NS.store(offset_ns, Relaxed);
+        volume::volumes().iter().take(1).for_each(|volume| volume.changes().wake());
     }
 }
 

@@ -21,6 +21,7 @@ use crate::fs::files::Open;
 use crate::ipc::pipe;
 use crate::memory::frames;
 use crate::process::Process;
+use crate::sched::Reminder;
 use crate::syscall::open::open_dentry;
 use crate::tty::line;
 use crate::tty::pty::Master;
@@ -58,7 +59,10 @@ pub fn poll() {
 
 impl Server {
     fn poll(&mut self) {
+        static REMINDER: Reminder = Reminder::new();
         let now = clock::coarse_ns();
+        // The sessions count their time here.
+        REMINDER.set(now + SECOND_NS / 10);
         // A longer step is a pause or a failover, during which no client could be heard.
         let passed_ns = (now - core::mem::replace(&mut self.polled_ns, now)).min(SECOND_NS / 4);
         self.sessions.values_mut().for_each(|session| session.wait(passed_ns));

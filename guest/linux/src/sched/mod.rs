@@ -21,7 +21,7 @@ mod wait;
 
 pub use lock::{Lock, Locked, alone, has_locks, step_aside};
 pub use share::Share;
-pub use timers::{Timer, at, at_deadline, cancel, check_alarm};
+pub use timers::{Reminder, Timer, at, at_deadline, cancel, check_alarm};
 pub use wait::{Reason, WaitQueue, Waits, Watcher, end_wait, sleep, wait, wait_uninterrupted, wait_until};
 
 /// A thread, as far as the scheduler knows it.

@@ -2,7 +2,7 @@
 
 use alloc::collections::BTreeMap;
 use alloc::rc::{Rc, Weak};
-use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use core::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use lockstep_abi::time::RECENT_NS;
 use lockstep_runtime::single::Single;
@@ -51,6 +51,23 @@ pub fn at_deadline(deadline @ Deadline(base, time_ns): Deadline, timer: Timer) -
         IS_ALARM_LATE.store(true, Relaxed);
     }
     key
+}
+
+/// Has the devices polled at a time, even if nothing else happens.
+pub struct Reminder(AtomicU64);
+
+impl Reminder {
+    pub const fn new() -> Self {
+        Reminder(AtomicU64::new(0))
+    }
+
+    /// Sets it, unless it is set. The poll at that time must set it again.
+    pub fn set(&self, time_ns: u64) {
+        if self.0.load(Relaxed) <= clock::coarse_ns() {
+            self.0.store(time_ns, Relaxed);
+            at(time_ns, Timer::Call(Rc::new(|| ())));
+        }
+    }
 }
 
 /// Removes a timer.
@@ -113,11 +130,12 @@ pub(super) fn set_alarm_for_thread() {
     }
 }
 
-/// Sets the alarm before the processor sleeps.
+/// Sets the alarm before the processor sleeps. No tick comes before it, so whatever is polled needs a timer or a
+/// [`Reminder`] if it waits for a time.
 pub(super) fn set_alarm_for_sleep() {
     let timers = &mut *TIMERS.borrow_mut();
     timers.alarm_ns = timers.first_ns().max(clock::coarse_ns() + 1);
-    time::set_alarm(timers.alarm_ns);
+    time::set_tickless_alarm(timers.alarm_ns);
 }
 
 impl Timers {

@@ -100,6 +100,15 @@ impl Driver<'_> {
         Ok(())
     }
 
+    /// A heartbeat may be due. It takes the entries along that have not ended the rest.
+    pub(super) fn on_time_at_rest(&mut self) -> Result<(), PairError> {
+        self.host.send_together(true);
+        self.on_logged()?;
+        self.on_time()?;
+        self.host.send_together(false);
+        Ok(())
+    }
+
     /// An idle guest runs on only after an entry, and needs no horizon until then. An entry that comes meanwhile ends
     /// the rest. A starved guest logs a tick soon after it runs again.
     fn rest_if_idle(&mut self, is_starved: bool) {

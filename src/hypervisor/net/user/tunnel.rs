@@ -12,9 +12,10 @@ use std::time::Duration;
 use lockstep_machine::log::frame::{self, FrameKind};
 use lockstep_machine::machine::packets::Packets;
 use lockstep_transport::Stream;
+use lockstep_transport::timer::Pulse;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::docker_link::Block;
 use super::is_entry;
@@ -25,8 +26,10 @@ use crate::console_port::{self, DialError};
 use crate::net::forwarded;
 use crate::net::port::Port;
 
-/// Each end sends something at least this often.
+/// The host sends something at least this often, so that an entry soon finds another way to it.
 pub(super) const HEARTBEAT: Duration = Duration::from_secs(1);
+/// The same for an entry. Each one wakes both replicas of each VM with a port.
+pub(super) const ENTRY_HEARTBEAT: Duration = Duration::from_secs(4);
 /// Silence after which a tunnel counts as broken.
 pub(super) const SILENCE: Duration = Duration::from_secs(10);
 /// How long a host may take to open a tunnel.
@@ -219,7 +222,7 @@ async fn exchange(
         }
     };
     let writing = async {
-        let mut states = plug.states();
+        let (mut states, mut pulse) = (plug.states(), Pulse::default());
         loop {
             let message = tokio::select! {
                 biased;
@@ -228,7 +231,7 @@ async fn exchange(
                     News::Packets(packets) => Message::Packets(packets),
                 },
                 _ = number.changed() => Message::Heartbeat(*number.borrow()),
-                () = sleep(HEARTBEAT) => Message::Heartbeat(*number.borrow()),
+                () = pulse.tick(HEARTBEAT) => Message::Heartbeat(*number.borrow()),
             };
             message.write(&mut writer).await?;
         }

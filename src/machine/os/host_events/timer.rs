@@ -12,6 +12,7 @@ use lockstep_abi::time::RECENT_NS;
 
 use super::{Delay, HostEvents, State};
 use crate::machine::execution_point::ExecutionPoint;
+use crate::os::clock::wall_clock_ns;
 use lockstep_os::confinement::{ThreadKind, confine_thread};
 use lockstep_os::priority::set_realtime_priority;
 
@@ -26,7 +27,11 @@ const LOOK_EVERY_NS: u64 = 10_000_000;
 const KICK_EVERY_NS: u64 = 1_000_000;
 /// How often it checks whether the machine still exists.
 const LONGEST_REST_NS: u64 = 500_000_000;
-/// The time between two ticks of a waiting or starved guest that uses the alarm. Digests are taken at ticks.
+/// The same while a tickless guest waits. It then also checks whether the host's clock was set.
+const TICKLESS_REST_NS: u64 = 2_000_000_000;
+/// Such a guest gets a tick when its clock has moved so far against the wall clock.
+const DRIFT_NS: u64 = 100_000;
+/// The time between two ticks of a starved guest that uses the alarm, and of a waiting one that is not tickless.
 const DOZE_NS: u64 = 100_000_000;
 /// A guest is starved until it has used this part of a period in processor time since its last periodic tick.
 const STARVED_DIVISOR: u64 = 4;
@@ -46,9 +51,23 @@ pub(super) struct Shared {
     watches_time: AtomicBool,
     /// It has marked the record as old, and the guest has not asked for the time since. The same lock applies.
     has_marked_time: AtomicBool,
+    /// See [`HostEvents::want_tick`]. At first one is wanted, which tells the guest of its new host.
+    tick_wanted_ns: AtomicU64,
 }
 
 impl HostEvents {
+    /// Whether the guest gets no periodic ticks while it waits.
+    #[doc(hidden)]
+    pub fn is_tickless(&self) -> bool {
+        self.safepoints.is_tickless()
+    }
+
+    /// vCPU thread: such a guest gets them again from this host time on; `u64::MAX`: never.
+    #[doc(hidden)]
+    pub fn want_tick(&self, at_ns: u64) {
+        self.timing.tick_wanted_ns.store(at_ns, SeqCst);
+    }
+
     /// vCPU thread: whether the guest is about to read its time record at `at`, which may be old.
     pub fn wants_time(&self, at: ExecutionPoint) -> bool {
         self.safepoints.reads_old_time(at.polls)
@@ -89,12 +108,14 @@ impl HostEvents {
     }
 
     /// Marks the time record when it is nearly old. Returns the host time of the next look. The watch ends only one look
-    /// after that, so a guest that keeps reading the time need not wake this thread for each update.
-    fn watch_time(&self, now: u64) -> u64 {
+    /// after that, so a guest that keeps reading the time need not wake this thread for each update. For one that
+    /// `dozes`, it ends at once.
+    fn watch_time(&self, now: u64, dozes: bool) -> u64 {
         if !self.timing.watches_time.load(SeqCst) {
             return u64::MAX;
         }
-        if self.timing.has_marked_time.load(SeqCst) {
+        if dozes || self.timing.has_marked_time.load(SeqCst) {
+            self.safepoints.mark_time(true);
             self.timing.watches_time.store(false, SeqCst);
             return u64::MAX;
         }
@@ -105,6 +126,15 @@ impl HostEvents {
         self.safepoints.mark_time(true);
         self.timing.has_marked_time.store(true, SeqCst);
         now + RECENT_NS
+    }
+
+    /// Begins that watch for a waiting guest that is about to get a tick, and with it the time. Most read that at once,
+    /// which would cost an exit and a wake-up of this thread.
+    fn expect_time_read(&self, now: u64) {
+        self.timing.time_given_ns.store(now, SeqCst);
+        self.safepoints.mark_time(false);
+        self.timing.has_marked_time.store(false, SeqCst);
+        self.timing.watches_time.store(true, SeqCst);
     }
 
     /// Interrupts a guest that has not stopped for its events in time. Returns the host time of the next look.
@@ -142,6 +172,12 @@ struct Ticks {
     rung_ns: u64,
     /// The host time of that.
     rung_at_ns: u64,
+    /// While it dozes, a guest gets no periodic tick before this time.
+    rests_until_ns: u64,
+    /// The wall clock less the guest's clock, at the last tick.
+    wall_offset_ns: u64,
+    /// The last tick has woken a tickless guest from its doze, to which it is likely to return at once.
+    is_brief: bool,
 }
 
 impl Ticks {
@@ -153,11 +189,11 @@ impl Ticks {
         if period_ns != self.period_ns || self.dozed && !state.dozes {
             (self.period_ns, self.next_ns) = (period_ns, now + period_ns);
         }
-        state.dozes = may_doze && state.idle && period_ns > 0 && self.next_ns <= now;
-        self.dozed = state.dozes;
+        state.dozes = may_doze && state.idle && period_ns > 0 && (self.next_ns <= now || self.is_brief);
+        (self.dozed, self.is_brief) = (state.dozes, self.is_brief && !state.dozes && self.next_ns > now);
         match period_ns {
             0 => u64::MAX,
-            _ if state.dozes => self.last_ns + DOZE_NS,
+            _ if state.dozes => self.rests_until_ns.max(self.last_ns + DOZE_NS),
             _ => self.next_ns,
         }
     }
@@ -208,7 +244,13 @@ pub(super) fn run(events: &Weak<HostEvents>) {
         let alarm_ns = events.safepoints.alarm_ns().filter(|_| !state.paused);
         let (clock_ns, now) = (events.guest_ns(), events.now_ns());
         let alarm_at = alarm_ns.map_or(u64::MAX, |alarm_ns| ticks.alarm(alarm_ns, clock_ns, now));
-        let tick_at = ticks.periodic(&mut state, alarm_ns.is_some(), now).min(alarm_at);
+        let (is_tickless, wall_offset_ns) = (events.is_tickless(), wall_clock_ns().wrapping_sub(clock_ns));
+        // The offset also changes while the guest's clock catches up, so that `alarm_at` is too late.
+        let may_rest = is_tickless && wall_offset_ns.abs_diff(ticks.wall_offset_ns) < DRIFT_NS;
+        ticks.rests_until_ns = if may_rest { events.timing.tick_wanted_ns.load(SeqCst) } else { 0 };
+        // A guest that has not taken its tick yet is about to run.
+        let may_doze = alarm_ns.is_some() && !(ticks.is_brief && state.due.tick);
+        let tick_at = ticks.periodic(&mut state, may_doze, now).min(alarm_at);
         if tick_at <= now {
             if let Some(alarm_ns) = alarm_ns.filter(|_| alarm_at <= now) {
                 (ticks.rung_ns, ticks.rung_at_ns) = (alarm_ns, now);
@@ -216,13 +258,22 @@ pub(super) fn run(events: &Weak<HostEvents>) {
                 continue;
             }
             ticks.ticked(now);
-            state.dozes = false;
+            (ticks.wall_offset_ns, ticks.is_brief) = (wall_offset_ns, std::mem::take(&mut state.dozes) && is_tickless);
+            if ticks.is_brief {
+                // Under the lock, so that the guest cannot run without the tick's time.
+                state.due.tick = true;
+                events.anything.store(true, SeqCst);
+                events.expect_time_read(now);
+                drop(state);
+                events.raise(|_| ());
+                continue;
+            }
             drop(state);
             events.raise(|state| state.due.tick = true);
             continue;
         }
-        let wakes_at = tick_at.min(events.watch_time(now)).min(events.watch_delay(&mut state, now));
-        let rest_ns = (wakes_at - now).min(LONGEST_REST_NS);
+        let wakes_at = tick_at.min(events.watch_time(now, state.dozes)).min(events.watch_delay(&mut state, now));
+        let rest_ns = (wakes_at - now).min(if state.dozes && is_tickless { TICKLESS_REST_NS } else { LONGEST_REST_NS });
         events.timing.wakes_at_ns.store(clock_ns.saturating_add(rest_ns), SeqCst);
         drop(events.reprogrammed.wait_timeout(state, Duration::from_nanos(rest_ns)));
     }

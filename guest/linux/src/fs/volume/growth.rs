@@ -14,7 +14,7 @@ use crate::clock;
 use crate::errno::{Answer, EIO};
 use crate::fs::Space;
 use crate::fs::disk::Disk;
-use crate::sched::Lock;
+use crate::sched::{Lock, WaitQueue};
 
 /// The most that an operation needs for its metadata.
 const METADATA_BYTES: u64 = 1 << 20;
@@ -151,16 +151,29 @@ impl Volume {
         Ok(())
     }
 
-    /// Takes a new size, and tells the host of a new usage.
-    pub(in crate::fs) fn look(&self) -> Answer<()> {
-        let Some(status) = self.status.get() else { return Ok(()) };
+    /// Whether it has changes that are not committed yet.
+    pub(in crate::fs) fn has_changed(&self) -> bool {
+        self.changed.get()
+    }
+
+    /// Is woken when a program changes any volume, or asks for its space.
+    pub(in crate::fs) fn changes(&self) -> &WaitQueue {
+        &self.changes
+    }
+
+    /// Takes a new size, and tells the host of a new usage. Returns whether the host knew it, and nothing is left to do.
+    pub(in crate::fs) fn look(&self) -> Answer<bool> {
+        let Some(status) = self.status.get() else { return Ok(true) };
         let known = status.read(&mut status.sector.lock())?;
         let mut system = self.lock();
         status.grow(&mut system);
         let usage = usage(&mut system)?;
         drop(system);
         let is_stale = status.was_asked.get() && clock::coarse_ns() > status.written_ns.get() + LIMIT_NS;
-        if is_known(usage, known) && !is_stale { Ok(()) } else { status.write(&mut status.sector.lock(), usage, 0) }
+        if is_known(usage, known) && !is_stale {
+            return Ok(!status.must_grow.get());
+        }
+        status.write(&mut status.sector.lock(), usage, 0).map(|()| false)
     }
 
     /// Makes a `change` that takes up to so many bytes of data, and repeats it after the volume has grown for it.
@@ -186,6 +199,7 @@ impl Volume {
         let block_bytes = u64::from(s.block_bytes);
         let limit = self.status.get().map_or(0, |status| {
             status.was_asked.set(true);
+            self.changes.wake();
             status.limit.get()
         });
         let more = (limit / block_bytes).saturating_sub(s.blocks.saturating_sub(s.free_blocks) + s.available_blocks);

@@ -9,17 +9,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockstep_os::task;
+use lockstep_transport::timer::Pulse;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::Hosts;
 use super::route::{Heard, Identity, Route};
 use crate::console_port::DialError;
 use crate::console_port::wire::Reader;
 use crate::net::port::Port;
-use crate::net::user::tunnel::{self, HEARTBEAT, Message, TunnelError};
+use crate::net::user::tunnel::{self, ENTRY_HEARTBEAT, HEARTBEAT, Message, TunnelError};
 
 /// Stands for the console port of this process.
 const THIS_HOST: &str = "this host";
@@ -213,7 +214,7 @@ async fn write(
     writer: &mut (impl AsyncWrite + Unpin),
     mut route: watch::Receiver<Route>,
 ) -> Result<Infallible, TunnelError> {
-    let (mut told, mut beat_at) = (0, Instant::now() + HEARTBEAT);
+    let (mut told, mut pulse) = (0, Pulse::default());
     loop {
         let (source, barrier) = {
             let route = route.borrow_and_update();
@@ -233,11 +234,11 @@ async fn write(
             biased;
             _ = route.changed() => continue,
             packets = output => Message::Packets(packets).write(writer).await?,
-            () = sleep_until(if told == barrier { beat_at } else { Instant::now() }) => {
+            () = sleep(Duration::ZERO), if told != barrier => {
                 told = barrier;
-                Message::Heartbeat(barrier).write(writer).await?;
+                Message::Heartbeat(told).write(writer).await?;
             }
+            () = pulse.tick(ENTRY_HEARTBEAT) => Message::Heartbeat(told).write(writer).await?,
         }
-        beat_at = Instant::now() + HEARTBEAT;
     }
 }
