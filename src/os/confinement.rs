@@ -108,6 +108,7 @@ const ANY: &[Sysno] = &[
     Sysno::statx,
     // `abort` signals its own thread.
     Sysno::tgkill,
+    Sysno::timerfd_settime,
     Sysno::write,
     Sysno::writev,
 ];
@@ -200,7 +201,6 @@ const GENERAL: &[Sysno] = &[
     Sysno::symlinkat,
     Sysno::sysinfo,
     Sysno::timerfd_create,
-    Sysno::timerfd_settime,
     Sysno::umask,
 ];
 

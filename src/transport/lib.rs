@@ -3,7 +3,7 @@
 //! Both sides prove by a certificate that they belong to the same site, and which [`Role`]s they have there. A
 //! [`Service`] says which role its server has, and which roles may connect. Connections that do not leave this host
 //! are plain text: whoever can read them can also read the memory of the processes. There the kernel says who the
-//! client's user is, and a [`Stranger`] needs keys too.
+//! client's user is, and a [`Stranger`] needs keys too. At the host's other addresses, both show their certificates first.
 //!
 //! A process has one identity, because it has one set of [`Keys`]: a file with its private key, its certificate and the
 //! certificate of the site's authority. A new version of the file is used for the next connection. The members of a

@@ -85,7 +85,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Whether this is an encrypted connection whose two ends have the same address, and so are on one host.
+    /// Whether this is a connection with certificates whose two ends have the same address, and so are on one host.
     pub fn is_within_host(&mut self) -> bool {
         let State::Tls(stream) = &mut self.0 else { return false };
         let socket = tls::socket(stream);
@@ -142,7 +142,7 @@ impl State {
     }
 }
 
-trait Duplex: AsyncRead + AsyncWrite + Unpin {}
+pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 

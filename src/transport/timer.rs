@@ -44,6 +44,12 @@ impl Timer {
         self.set_to_ns = None;
     }
 
+    /// The same, but it may return sooner. So a deadline that each message moves away costs no system call.
+    #[doc(hidden)]
+    pub async fn by(&mut self, at_ns: u64) {
+        self.until(self.set_to_ns.map_or(at_ns, |set_to_ns| set_to_ns.min(at_ns))).await;
+    }
+
     async fn wait(&mut self, at_ns: u64) -> io::Result<()> {
         let descriptor = match &mut self.descriptor {
             Some(descriptor) => descriptor,

@@ -1,6 +1,7 @@
 //! TLS 1.3 with certificates on both sides.
 
 mod wire;
+mod within_host;
 
 use std::future::Future;
 use std::io::{self, IoSlice};
@@ -24,12 +25,12 @@ use rustls::{
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
-use tokio_rustls::server::FallibleAccept;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use self::wire::Wire;
 use crate::pacing::Pacer;
 use crate::roster::{self, Roster};
+use crate::stream::Duplex;
 use crate::{Flaw, Role, Service, Stream, TrustError};
 
 /// rustls asks the socket for 4 KiB at a time. This buffer makes that fewer system calls.
@@ -63,6 +64,8 @@ fn buffered(socket: TcpStream, service: Service) -> Socket {
 /// The keys of a process.
 pub struct Identity {
     client: TlsConnector,
+    /// The same, for a server [on this host](within_host).
+    near_client: TlsConnector,
     /// In the order of [`Service::ALL`].
     servers: Vec<TlsAcceptor>,
     roles: Vec<Role>,
@@ -142,12 +145,16 @@ impl Identity {
                 .with_single_cert(vec![own.clone()], key.clone_key())?;
             server.session_storage = Arc::new(NoServerSessionStorage {});
             server.send_tls13_tickets = 0;
+            server.alpn_protocols.extend(within_host::applies_to(service).then(|| within_host::PROTOCOL.to_vec()));
             Ok(Arc::new(server).into())
         };
         let servers = Service::ALL.into_iter().map(server).collect::<Result<_, _>>()?;
         let parsed = ParsedCertificate::try_from(&own)?;
         let roles = Role::ALL.into_iter().filter(|role| verify_server_name(&parsed, &server_name(*role)).is_ok());
-        Ok(Identity { client: Arc::new(client).into(), servers, roles: roles.collect(), member: None })
+        let mut near_client = client.clone();
+        near_client.alpn_protocols.push(within_host::PROTOCOL.into());
+        let [client, near_client] = [client, near_client].map(|config| Arc::new(config).into());
+        Ok(Identity { client, near_client, servers, roles: roles.collect(), member: None })
     }
 
     /// Whether it has a role that a client of this service needs.
@@ -157,9 +164,11 @@ impl Identity {
 
     /// Checks the server of a new connection, and shows it this process's certificate.
     pub async fn connect(&self, socket: TcpStream, service: Service) -> io::Result<Stream> {
-        let connecting = self.client.connect(server_name(service.server()), buffered(socket, service));
+        let is_near = within_host::applies_to(service) && within_host::has_one_address(&socket);
+        let client = if is_near { &self.near_client } else { &self.client };
+        let connecting = client.connect(server_name(service.server()), buffered(socket, service));
         match connecting.into_fallible().await {
-            Ok(stream) => Ok(Stream::encrypted(TlsStream::new(stream.into(), self.roster_changes()))),
+            Ok(stream) => TlsStream::open(stream.into(), self.roster_changes()).await.map(Stream::encrypted),
             Err((error, _)) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 Err(io::Error::new(error.kind(), TrustError::Closed))
             }
@@ -171,7 +180,11 @@ impl Identity {
     pub fn accept(&self, socket: TcpStream, service: Service) -> Stream {
         let place = Service::ALL.iter().position(|known| *known == service).expect("all services are there");
         let accepting = self.servers[place].accept(buffered(socket, service)).into_fallible();
-        Stream::accepted(Handshake(accepting, self.roster_changes()))
+        let checked = self.roster_changes();
+        Stream::accepted(Handshake(Box::pin(async move {
+            let stream = accepting.await.map_err(|(error, socket)| refused(error, socket))?;
+            TlsStream::open(stream.into(), checked).await
+        })))
     }
 }
 
@@ -309,23 +322,21 @@ pub fn is_time_to_report() -> bool {
     is_time
 }
 
-/// A client whose certificate is not checked yet, and the future [`TlsStream::checked`].
-pub struct Handshake(FallibleAccept<Socket>, Option<u64>);
+/// A client whose certificate is not checked yet.
+pub struct Handshake(Pin<Box<dyn Future<Output = io::Result<TlsStream>> + Send + Sync>>);
 
 impl Handshake {
     /// Goes on with the check.
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<TlsStream>> {
-        let checked = ready!(Pin::new(&mut self.0).poll(context));
-        Poll::Ready(match checked {
-            Ok(stream) => Ok(TlsStream::new(stream.into(), self.1)),
-            Err((error, socket)) => Err(refused(error, socket)),
-        })
+        self.0.as_mut().poll(context)
     }
 }
 
-/// An encrypted connection.
+/// A connection whose certificates are checked.
 pub struct TlsStream {
     stream: tokio_rustls::TlsStream<Socket>,
+    /// It stays [within this host](within_host), so its data go straight to the socket.
+    is_plain: bool,
     /// Bytes that were encrypted for a write that still waits for the socket. See [`TlsStream::poll_sent`].
     taken: usize,
     /// Between the members of a roster: the [`roster::change_count`] at which the peer was last found there.
@@ -346,8 +357,15 @@ pub fn peer_has(connection: &TlsStream, role: Role) -> bool {
 }
 
 impl TlsStream {
-    fn new(stream: tokio_rustls::TlsStream<Socket>, checked: Option<u64>) -> Self {
-        TlsStream { stream, taken: 0, checked, pacer: Pacer::default() }
+    async fn open(mut stream: tokio_rustls::TlsStream<Socket>, checked: Option<u64>) -> io::Result<Self> {
+        let is_plain = within_host::negotiate(&mut stream).await;
+        let is_plain = is_plain.map_err(|error| named(error, &stream.get_ref().0.get_ref().socket))?;
+        Ok(TlsStream { stream, is_plain, taken: 0, checked, pacer: Pacer::default() })
+    }
+
+    /// What the data pass through.
+    fn carrier(&mut self) -> Pin<&mut dyn Duplex> {
+        if self.is_plain { Pin::new(self.stream.get_mut().0) } else { Pin::new(&mut self.stream) }
     }
 
     /// Fails if the peer was removed from the roster. Nothing is read from it or written to it after that.
@@ -374,13 +392,13 @@ impl TlsStream {
     fn poll_sent(
         &mut self,
         context: &mut Context<'_>,
-        write: impl FnOnce(Pin<&mut tokio_rustls::TlsStream<Socket>>, &mut Context<'_>) -> Poll<io::Result<usize>>,
+        write: impl FnOnce(Pin<&mut dyn Duplex>, &mut Context<'_>) -> Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
         self.check_peer()?;
         if self.taken == 0 {
-            self.taken = ready!(write(Pin::new(&mut self.stream), context))?;
+            self.taken = ready!(write(self.carrier(), context))?;
         }
-        ready!(Pin::new(&mut self.stream).poll_flush(context))?;
+        ready!(self.carrier().poll_flush(context))?;
         self.pacer.on_written(&self.stream.get_ref().0.get_ref().socket, self.taken);
         Poll::Ready(Ok(std::mem::take(&mut self.taken)))
     }
@@ -390,11 +408,10 @@ impl AsyncRead for TlsStream {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check_peer()?;
-        let stream = &mut this.stream;
-        Poll::Ready(match ready!(Pin::new(&mut *stream).poll_read(context, buffer)) {
+        Poll::Ready(match ready!(this.carrier().poll_read(context, buffer)) {
             // The peer's process was killed. Our messages have lengths, so a cut one is noticed.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
-            result => result.map_err(|error| named(error, &stream.get_ref().0.get_ref().socket)),
+            result => result.map_err(|error| named(error, &this.stream.get_ref().0.get_ref().socket)),
         })
     }
 }
@@ -417,11 +434,11 @@ impl AsyncWrite for TlsStream {
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().stream).poll_flush(context)
+        self.get_mut().carrier().poll_flush(context)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().stream).poll_shutdown(context)
+        self.get_mut().carrier().poll_shutdown(context)
     }
 }
 

@@ -72,6 +72,11 @@ impl GuestClock {
         self.paused = paused;
     }
 
+    /// Whether it had not caught up at its last reading.
+    pub(super) fn is_behind(&self) -> bool {
+        self.behind_ns > 0
+    }
+
     /// The time at host time `host_ns`.
     pub fn read(&mut self, host_ns: u64) -> u64 {
         let elapsed = if self.paused { 0 } else { host_ns.saturating_sub(self.last_host_ns) };

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use lockstep_abi::pv::HOST_NAME_WORDS;
 
 use super::clock::{GuestClock, wall_clock_ns};
-use super::kick::{self, GuestThread};
+use super::kick::GuestThread;
 use crate::log::codec::Encoder;
 use crate::machine::interface::{Control, EndRequest, Halt, Question};
 use crate::machine::safepoint::Safepoints;
@@ -95,8 +95,7 @@ struct State {
     period_ns: u64,
     /// The vCPU thread sleeps until an event is due.
     idle: bool,
-    /// The timer thread leaves out ticks, and must be woken when the guest runs again.
-    dozes: bool,
+    ticks: timer::Ticks,
     ended: bool,
     /// An end that was requested, and may not be among the events yet.
     expected_end: Option<EndRequest>,
@@ -120,8 +119,6 @@ pub struct HostEvents {
     state: Mutex<State>,
     /// An event became due: wakes an idle vCPU thread.
     woken: Condvar,
-    /// The timer was reprogrammed: wakes the timer thread.
-    reprogrammed: Condvar,
     /// Whether an event may be due: lets an exit without events skip the lock.
     anything: AtomicBool,
     /// The period last passed to the timer thread.
@@ -156,7 +153,6 @@ impl HostEvents {
             clock: Mutex::new(GuestClock::starting_at(shown_ns, due_ns, 0)),
             state: Mutex::new(State::default()),
             woken: Condvar::new(),
-            reprogrammed: Condvar::new(),
             anything: AtomicBool::new(false),
             period_ns: AtomicU64::new(0),
             timing: timer::Shared::default(),
@@ -166,13 +162,6 @@ impl HostEvents {
             idle_ns: AtomicU64::new(0),
             idle_since_ns: AtomicU64::new(0),
         })
-    }
-
-    /// Starts the timer thread, which ends with the machine.
-    pub fn start_timer(self: &Arc<Self>) {
-        kick::install_handler().expect("the signal is valid");
-        let timer = Arc::downgrade(self);
-        thread::Builder::new().name("timer".into()).spawn(move || timer::run(&timer)).expect("a thread for the timer");
     }
 
     /// Host time: nanoseconds since this value was created.
@@ -234,7 +223,9 @@ impl HostEvents {
         what(&mut state);
         let idle = state.idle;
         // Without a timer, its thread does not wake by itself.
-        let needs_watch = state.delay == Delay::None && state.period_ns == 0 && !idle;
+        if state.delay == Delay::None && state.period_ns == 0 && !idle {
+            self.reprogram(&mut state);
+        }
         if state.delay == Delay::None {
             state.delay = Delay::Asked;
         }
@@ -243,9 +234,6 @@ impl HostEvents {
         self.safepoints.ring();
         if idle {
             self.woken.notify_all();
-        }
-        if needs_watch {
-            self.reprogrammed.notify_all();
         }
     }
 
@@ -434,8 +422,9 @@ impl HostEvents {
         self.guest_thread.get_or_init(GuestThread::current);
         if self.period_ns.load(SeqCst) != period_ns {
             self.period_ns.store(period_ns, SeqCst);
-            self.state().period_ns = period_ns;
-            self.reprogrammed.notify_all();
+            let mut state = self.state();
+            state.period_ns = period_ns;
+            self.reprogram(&mut state);
         }
     }
 
@@ -447,8 +436,7 @@ impl HostEvents {
         let mut state = self.state();
         state.paused = paused;
         self.anything.store(state.due.anything() || paused, SeqCst);
-        drop(state);
-        self.reprogrammed.notify_all();
+        self.reprogram(&mut state);
     }
 
     /// Makes the vCPU thread look for a command once, whether the guest runs, waits or is paused.
@@ -499,12 +487,15 @@ impl HostEvents {
         state.idle = true;
         let since = self.now_ns();
         self.idle_since_ns.store(since.max(1), SeqCst);
+        if nothing(&mut state) {
+            self.time_wait(&mut state);
+        }
         state = self.woken.wait_while(state, nothing).expect("no thread panics while it holds this lock");
         state.idle = false;
-        if std::mem::take(&mut state.dozes) {
-            self.reprogram(state);
-        }
-        self.idle_ns.fetch_add(self.now_ns() - since, SeqCst);
+        let waited_ns = self.now_ns() - since;
+        self.time_waking(&mut state, waited_ns);
+        drop(state);
+        self.idle_ns.fetch_add(waited_ns, SeqCst);
         self.idle_since_ns.store(0, SeqCst);
     }
 
@@ -547,10 +538,10 @@ impl HostEvents {
         // The guest may go on as a replay, in which nobody would answer.
         self.safepoints.mark_time(false);
         let captures = std::mem::take(&mut state.captures);
+        self.reprogram(&mut state);
         drop(state);
         // Outside the lock: dropping a callback may call into this value.
         drop(captures);
-        self.reprogrammed.notify_all();
     }
 }
 

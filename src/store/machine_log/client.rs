@@ -12,10 +12,11 @@ use super::upkeep::Upkeep;
 use super::writer::{self, NodeProgress, Settings, Writer};
 use super::{Addresses, Batch, MAX_BATCH_BYTES, NodeId, Token};
 use crate::chain::storage::Version;
+use crate::clock::boot_clock_ns;
 use crate::link::{NodeConnection, Outgoing};
 use crate::wire::Caller;
 use bytes::Bytes;
-use lockstep_transport::timer::Pulse;
+use lockstep_transport::timer::{Pulse, Timer};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -347,7 +348,7 @@ async fn write(
 ) {
     let mut input = writer::Input::Start;
     let mut router = Router::new(connections.access.log);
-    let mut pulse = Pulse::default();
+    let (mut pulse, mut timer) = (Pulse::default(), Timer::default());
     loop {
         let (mut actions, mut reached) = (Vec::new(), *progress.borrow());
         let (now, token) = (connections.now(), writer.token());
@@ -387,6 +388,7 @@ async fn write(
         if reached.fenced.is_some() {
             return;
         }
+        let delay_ns = writer.next_deadline().unwrap_or(u64::MAX).saturating_sub(connections.now());
         input = tokio::select! {
             command = commands.recv() => match command {
                 Some(Command::Append(batch)) => writer::Input::Appended(batch),
@@ -404,7 +406,7 @@ async fn write(
                 Event::Reply(from, reply) => writer::Input::Received { from, reply },
                 Event::Configuration(configuration) => writer::Input::Configuration(configuration),
             },
-            () = connections.wait_until(writer.next_deadline()) => writer::Input::Tick,
+            () = timer.by(boot_clock_ns().saturating_add(delay_ns)) => writer::Input::Tick,
             () = pulse.tick(REPORT_PAUSE) => {
                 reports.send_replace(LogState::of(&writer));
                 writer::Input::Tick

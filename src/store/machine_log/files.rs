@@ -258,23 +258,36 @@ impl LogFiles {
     /// space for a state, the node must open the log again later, because it cannot promise anything now.
     pub fn write(&mut self, record: &Record) -> Result<(), FilesError> {
         match record {
-            Record::State(state) => self.begin_segment(state)?,
-            Record::Entries(batch) => {
-                if self.length >= self.segment_bytes {
-                    self.begin_segment(&self.state.clone())?;
-                }
-                self.append(batch)?;
-            }
+            Record::State(state) => self.begin_segment(state).map(|()| self.note_written(record)),
+            Record::Entries(_) => self.write_entries(std::slice::from_ref(record)),
         }
-        self.state.apply(record);
-        self.records += 1;
+    }
+
+    /// The same for several records with entries, which take one system call. None is written if they do not all fit.
+    pub(super) fn write_entries(&mut self, records: &[Record]) -> Result<(), FilesError> {
+        if self.length >= self.segment_bytes {
+            self.begin_segment(&self.state.clone())?;
+        }
+        let (mut bytes, mut end) = (Vec::new(), self.state.log.end);
+        for record in records {
+            let Record::Entries(batch) = record else { unreachable!("a state begins a segment") };
+            bytes.extend(record::encode(RecordKind::Entries, (batch.first, batch.count), self.flushed, &batch.bytes));
+            end = batch.end();
+        }
+        self.append(&bytes, end)?;
+        records.iter().for_each(|record| self.note_written(record));
         Ok(())
     }
 
-    fn append(&mut self, batch: &Batch) -> Result<(), FilesError> {
+    fn note_written(&mut self, record: &Record) {
+        self.state.apply(record);
+        self.records += 1;
+    }
+
+    /// Appends records whose entries end at `end`.
+    fn append(&mut self, bytes: &[u8], end: u64) -> Result<(), FilesError> {
         let Some(segment) = self.segments.back_mut() else { return Ok(()) };
-        let bytes = record::encode(RecordKind::Entries, (batch.first, batch.count), self.flushed, &batch.bytes);
-        if let Err(source) = self.file.write_all_at(&bytes, self.length) {
+        if let Err(source) = self.file.write_all_at(bytes, self.length) {
             self.allocated = self.length;
             self.file.set_len(self.length).map_err(FilesError::io("cut off", &segment.path))?;
             return Err(match is_full(&source) {
@@ -283,7 +296,7 @@ impl LogFiles {
             });
         }
         self.length += bytes.len() as u64;
-        segment.end = batch.end();
+        segment.end = end;
         if self.length > self.allocated {
             self.allocated = self.length;
             if self.last_flush_bytes.max(self.length - self.flushed) <= SHORT_BYTES {

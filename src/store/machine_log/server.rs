@@ -572,18 +572,26 @@ impl ServedLog {
         while let Some(input) = next.take() {
             let mut actions = Vec::new();
             self.node.on(input, &mut actions);
-            for action in actions {
+            let mut actions = actions.into_iter().peekable();
+            while let Some(action) = actions.next() {
                 match action {
                     // They follow others that did not fit.
                     Action::Write(Record::Entries(_)) if next.is_some() => {}
-                    Action::Write(record) => match self.files.write(&record) {
-                        Ok(()) => {}
-                        Err(FilesError::Full(_)) if matches!(record, Record::Entries(_)) => {
-                            let (records, end) = (self.files.records(), self.files.state().log.end);
-                            next = Some(Input::Full { records, end });
+                    Action::Write(record @ Record::Entries(_)) => {
+                        let (mut records, has_entries) =
+                            (vec![record], |it: &_| matches!(it, Action::Write(Record::Entries(_))));
+                        while let Some(Action::Write(record)) = actions.next_if(has_entries) {
+                            records.push(record);
                         }
-                        Err(error) => return Err(error),
-                    },
+                        match self.files.write_entries(&records) {
+                            Err(FilesError::Full(_)) => {
+                                let (records, end) = (self.files.records(), self.files.state().log.end);
+                                next = Some(Input::Full { records, end });
+                            }
+                            written => written?,
+                        }
+                    }
+                    Action::Write(record) => self.files.write(&record)?,
                     Action::Repair(batch) => {
                         self.files.repair(&batch)?;
                         tracing::warn!(log = self.number, entry = batch.first, "a damaged entry was repaired");

@@ -6,11 +6,11 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
 
 use lockstep_inet::{Card, Endpoint, Envelope, Error, Id, Link, Offload, Protocol, Stack};
 use lockstep_machine::machine::packets::{HEADER, Packets};
 use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_transport::timer::Timer;
 use tokio::sync::Notify;
 
 use super::packet::{self, Ip, SWITCH_MAC};
@@ -31,6 +31,7 @@ const KEEP_INTERVAL_S: u16 = 5;
 pub struct Peer {
     inner: Mutex<Inner>,
     has_output: Notify,
+    timer: tokio::sync::Mutex<Timer>,
     pub guest: Ipv4Addr,
 }
 
@@ -106,7 +107,7 @@ impl Peer {
         stack.configure(own, 32, Some(guest));
         stack.limit_time_wait(MAX_TIME_WAIT);
         let inner = Inner { stack, scratch: vec![0; 64 << 10].into(), has_ended: false, wakers: BTreeMap::new(), mtu };
-        Ok(Arc::new(Peer { inner: Mutex::new(inner), has_output: Notify::new(), guest }))
+        Ok(Arc::new(Peer { inner: Mutex::new(inner), has_output: Notify::new(), timer: Default::default(), guest }))
     }
 
     /// Uses the stack, and then wakes the tasks that this concerns.
@@ -131,11 +132,14 @@ impl Peer {
             if !packets.is_empty() {
                 return packets;
             }
-            let wait = Duration::from_nanos(deadline.unwrap_or(u64::MAX).saturating_sub(boot_clock_ns()));
-            if has_more || wait.is_zero() {
+            if has_more || deadline.is_some_and(|deadline| deadline <= boot_clock_ns()) {
                 tokio::task::yield_now().await;
-            } else {
-                let _ = tokio::time::timeout(wait, self.has_output.notified()).await;
+                continue;
+            }
+            tokio::select! {
+                biased;
+                () = self.has_output.notified() => {}
+                () = async { self.timer.lock().await.by(deadline.unwrap_or_default()).await }, if deadline.is_some() => {}
             }
         }
     }

@@ -34,6 +34,9 @@ pub(super) const ENTRY_HEARTBEAT: Duration = Duration::from_secs(4);
 pub(super) const SILENCE: Duration = Duration::from_secs(10);
 /// How long a host may take to open a tunnel.
 const OPEN_TIME: Duration = Duration::from_secs(3);
+/// Other tasks get a turn after so many bytes or messages of a tunnel. Each turn costs a system call.
+const TURN_BYTES: usize = 16 << 10;
+const TURN_MESSAGES: usize = 16;
 /// The longest encoded [`State`].
 const STATE_BYTES: usize = 1024;
 
@@ -209,16 +212,24 @@ async fn exchange(
     let Some(plug) = plug else { return Ok(Message::Taken.write(&mut writer).await?) };
     let (heard, mut number) = watch::channel(0);
     let reading = async {
+        let mut turn_bytes = 0;
         loop {
             match Message::read(&mut reader).await? {
-                Message::Packets(packets) => plug.send(&packets).await,
+                Message::Packets(packets) => {
+                    plug.send(&packets).await;
+                    turn_bytes += packets.bytes().len();
+                }
                 Message::Heartbeat(new) => _ = heard.send_if_modified(|old| std::mem::replace(old, new) != new),
                 Message::Relay | Message::Hello { .. } | Message::Taken | Message::State(_) => {
                     return Err(DialError::NotLockstep);
                 }
             }
             // The logging channel shares this thread.
-            tokio::task::yield_now().await;
+            turn_bytes += TURN_BYTES / TURN_MESSAGES;
+            if turn_bytes >= TURN_BYTES {
+                turn_bytes = 0;
+                tokio::task::yield_now().await;
+            }
         }
     };
     let writing = async {

@@ -3,18 +3,21 @@
 //!
 //! Alarm and age are words in the safepoint page, of which a replay knows nothing: the alarm is an ordinary tick in the
 //! log, and a read of an old time record an ordinary update of the clock.
+//!
+//! The thread sleeps on a timer of the kernel, which the vCPU thread moves when the guest begins or ends a wait. So it
+//! wakes only when something is due, and not for each request of a client.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::sync::{MutexGuard, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use lockstep_abi::time::RECENT_NS;
+use lockstep_os::confinement::{ThreadKind, confine_thread};
+use lockstep_os::priority::set_realtime_priority;
+use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 
 use super::{Delay, HostEvents, State};
 use crate::machine::execution_point::ExecutionPoint;
-use crate::os::clock::wall_clock_ns;
-use lockstep_os::confinement::{ThreadKind, confine_thread};
-use lockstep_os::priority::set_realtime_priority;
 
 // All times are nanoseconds.
 
@@ -25,23 +28,25 @@ const OVERDUE_NS: u64 = 5_000_000;
 const LOOK_EVERY_NS: u64 = 10_000_000;
 /// How often it interrupts a guest until that is preempted.
 const KICK_EVERY_NS: u64 = 1_000_000;
-/// How often it checks whether the machine still exists.
-const LONGEST_REST_NS: u64 = 500_000_000;
-/// The same while a tickless guest waits. It then also checks whether the host's clock was set.
-const TICKLESS_REST_NS: u64 = 2_000_000_000;
-/// Such a guest gets a tick when its clock has moved so far against the wall clock.
-const DRIFT_NS: u64 = 100_000;
+/// How often it checks whether the host's clock was set, while a tickless guest waits.
+const CLOCK_CHECK_NS: u64 = 2_000_000_000;
+/// Such a guest gets a tick when the wall clock has moved so far against its own.
+const CLOCK_STEP_NS: u64 = 1_000_000;
 /// The time between two ticks of a starved guest that uses the alarm, and of a waiting one that is not tickless.
 const DOZE_NS: u64 = 100_000_000;
 /// A guest is starved until it has used this part of a period in processor time since its last periodic tick.
 const STARVED_DIVISOR: u64 = 4;
 /// The least time between two alarms, so that no guest keeps a real-time thread busy.
 const ALARM_GAP_NS: u64 = 50_000;
+/// The timer is not moved by less than this. The time of an alarm differs a little from one calculation to the next.
+const SLACK_NS: u64 = 10_000;
 
 /// What the vCPU thread and the timer thread share without a lock.
 #[derive(Default)]
 pub(super) struct Shared {
-    /// The guest's clock at which the timer thread wakes by itself.
+    /// The timer thread waits for it.
+    timer: OnceLock<Arc<TimerFd>>,
+    /// The guest's clock at which that expires.
     wakes_at_ns: AtomicU64,
     /// The alarm as the vCPU thread last saw it.
     alarm_seen_ns: AtomicU64,
@@ -55,7 +60,45 @@ pub(super) struct Shared {
     tick_wanted_ns: AtomicU64,
 }
 
+impl Shared {
+    fn set_timer(&self, delay_ns: u64) {
+        // Zero would stop it.
+        let expiration = Expiration::OneShot(Duration::from_nanos(delay_ns.max(1)).into());
+        let set = |timer: &Arc<TimerFd>| timer.set(expiration, TimerSetTimeFlags::empty()).expect("any time is valid");
+        self.timer.get().into_iter().for_each(set);
+    }
+}
+
+impl Drop for Shared {
+    /// Lets the timer thread end.
+    fn drop(&mut self) {
+        self.set_timer(0);
+    }
+}
+
+/// The next tick, as seen at the host time `now`.
+struct Plan {
+    now: u64,
+    /// The guest's clock then.
+    clock_ns: u64,
+    alarm_ns: Option<u64>,
+    /// The host times of the alarm, of the next tick of either kind, and of the next look for one.
+    alarm_at: u64,
+    tick_at: u64,
+    look_at: u64,
+}
+
 impl HostEvents {
+    /// Starts the timer thread, which ends with the machine.
+    pub fn start_timer(self: &Arc<Self>) {
+        crate::os::kick::install_handler().expect("the signal is valid");
+        let timer =
+            TimerFd::new(ClockId::CLOCK_MONOTONIC, TimerFlags::TFD_CLOEXEC).expect("a descriptor for the timer");
+        let (events, timer) = (Arc::downgrade(self), self.timing.timer.get_or_init(|| timer.into()).clone());
+        let thread = std::thread::Builder::new().name("timer".into());
+        thread.spawn(move || run(&events, &timer)).expect("a thread for the timer");
+    }
+
     /// Whether the guest gets no periodic ticks while it waits.
     #[doc(hidden)]
     pub fn is_tickless(&self) -> bool {
@@ -81,41 +124,101 @@ impl HostEvents {
             (true, false) => {}
             (false, false) => self.safepoints.mark_time(true),
             (_, true) => {
-                let state = self.state();
+                let mut state = self.state();
                 self.safepoints.mark_time(false);
                 self.timing.has_marked_time.store(false, SeqCst);
                 if !self.timing.watches_time.swap(true, SeqCst) {
-                    self.reprogram(state);
+                    self.move_timer(&mut state, 0);
                 }
             }
         }
     }
 
-    /// vCPU thread: wakes the timer thread if it would miss the guest's alarm.
+    /// vCPU thread: sets the timer if it would miss the guest's alarm.
     pub(super) fn look_at_alarm(&self) {
         let Some(alarm_ns) = self.safepoints.alarm_ns() else { return };
         if self.timing.alarm_seen_ns.swap(alarm_ns, SeqCst) != alarm_ns
             && alarm_ns < self.timing.wakes_at_ns.load(SeqCst)
         {
-            self.reprogram(self.state());
+            self.move_timer(&mut self.state(), 0);
         }
     }
 
-    /// Wakes the timer thread, after unlocking the state. It may displace this thread, and would then wait for the lock.
-    pub(super) fn reprogram(&self, state: MutexGuard<'_, State>) {
-        drop(state);
-        self.reprogrammed.notify_all();
+    /// vCPU thread: the guest begins to wait. The timer stays if the wait would end before it, were it like the last.
+    pub(super) fn time_wait(&self, state: &mut State) {
+        self.move_timer(state, state.ticks.last_wait_ns.saturating_mul(3) / 2);
+    }
+
+    /// vCPU thread: the guest has waited so long, and is about to get an event, and with that the time.
+    pub(super) fn time_waking(&self, state: &mut State, waited_ns: u64) {
+        state.ticks.last_wait_ns = waited_ns;
+        self.timing.time_given_ns.store(self.now_ns(), SeqCst);
+        if self.timing.has_marked_time.load(SeqCst) {
+            self.timing.watches_time.store(false, SeqCst);
+        }
+        self.move_timer(state, RECENT_NS * 3 / 4);
+    }
+
+    /// Wakes the timer thread.
+    pub(super) fn reprogram(&self, state: &mut State) {
+        state.ticks.timer_at = 0;
+        self.timing.set_timer(0);
+    }
+
+    /// Sets the timer to the next look if it would be too late, or would expire in vain within `soon_ns`.
+    fn move_timer(&self, state: &mut State, soon_ns: u64) {
+        let plan = self.plan(state);
+        let watches = self.timing.watches_time.load(SeqCst) && !state.idle;
+        let old_at = if watches { self.timing.time_given_ns.load(SeqCst) + RECENT_NS } else { u64::MAX };
+        let (wanted, set) = (plan.look_at.min(old_at), state.ticks.timer_at);
+        let is_in_vain = soon_ns > 0 && set < plan.now.saturating_add(soon_ns) && set < wanted.saturating_sub(SLACK_NS);
+        let at = if wanted < set.saturating_sub(SLACK_NS) || is_in_vain { wanted } else { set };
+        self.set_timer(state, &plan, at);
+    }
+
+    fn set_timer(&self, state: &mut State, plan: &Plan, at: u64) {
+        let delay_ns = at.saturating_sub(plan.now);
+        self.timing.wakes_at_ns.store(plan.clock_ns.saturating_add(delay_ns), SeqCst);
+        if std::mem::replace(&mut state.ticks.timer_at, at) != at {
+            self.timing.set_timer(delay_ns);
+        }
+    }
+
+    /// [`set_timer`](Self::set_timer) must follow under the same lock, unless a tick is due.
+    fn plan(&self, state: &mut State) -> Plan {
+        // From here on, the vCPU thread reports every new alarm.
+        self.timing.wakes_at_ns.store(u64::MAX, SeqCst);
+        let alarm_ns = self.safepoints.alarm_ns().filter(|_| !state.paused);
+        let (clock_ns, now) = (self.guest_ns(), self.now_ns());
+        let alarm_at = alarm_ns.map_or(u64::MAX, |alarm_ns| state.ticks.alarm(alarm_ns, clock_ns, now));
+        let dozes = alarm_ns.is_some() && state.idle;
+        // While the guest's clock catches up, `alarm_at` is too late.
+        let rests = dozes
+            && self.is_tickless()
+            && !self.clock.lock().expect("no thread panics while it holds this lock").is_behind()
+            && self.wall_offset_ns().abs_diff(state.ticks.wall_offset_ns) < CLOCK_STEP_NS;
+        // The timer of a paused machine is off, and starts a new period when the machine resumes.
+        let periodic_at = state.ticks.periodic(if state.paused { 0 } else { state.period_ns }, dozes, now);
+        let (earliest, check_at) = match rests {
+            true => (self.timing.tick_wanted_ns.load(SeqCst), (now + 1).next_multiple_of(CLOCK_CHECK_NS)),
+            false => (0, u64::MAX),
+        };
+        let tick_at = periodic_at.max(earliest).min(alarm_at);
+        Plan { now, clock_ns, alarm_ns, alarm_at, tick_at, look_at: tick_at.min(check_at) }
+    }
+
+    fn wall_offset_ns(&self) -> u64 {
+        let (clock_ns, wall_ns) = self.clocks_ns();
+        wall_ns.wrapping_sub(clock_ns)
     }
 
     /// Marks the time record when it is nearly old. Returns the host time of the next look. The watch ends only one look
-    /// after that, so a guest that keeps reading the time need not wake this thread for each update. For one that
-    /// `dozes`, it ends at once.
-    fn watch_time(&self, now: u64, dozes: bool) -> u64 {
-        if !self.timing.watches_time.load(SeqCst) {
+    /// after that, so a guest that keeps reading the time need not set the timer for each update.
+    fn watch_time(&self, state: &State, now: u64) -> u64 {
+        if !self.timing.watches_time.load(SeqCst) || state.idle {
             return u64::MAX;
         }
-        if dozes || self.timing.has_marked_time.load(SeqCst) {
-            self.safepoints.mark_time(true);
+        if self.timing.has_marked_time.load(SeqCst) {
             self.timing.watches_time.store(false, SeqCst);
             return u64::MAX;
         }
@@ -126,15 +229,6 @@ impl HostEvents {
         self.safepoints.mark_time(true);
         self.timing.has_marked_time.store(true, SeqCst);
         now + RECENT_NS
-    }
-
-    /// Begins that watch for a waiting guest that is about to get a tick, and with it the time. Most read that at once,
-    /// which would cost an exit and a wake-up of this thread.
-    fn expect_time_read(&self, now: u64) {
-        self.timing.time_given_ns.store(now, SeqCst);
-        self.safepoints.mark_time(false);
-        self.timing.has_marked_time.store(false, SeqCst);
-        self.timing.watches_time.store(true, SeqCst);
     }
 
     /// Interrupts a guest that has not stopped for its events in time. Returns the host time of the next look.
@@ -160,7 +254,7 @@ impl HostEvents {
 
 /// When ticks are due, in host time.
 #[derive(Default)]
-struct Ticks {
+pub(super) struct Ticks {
     /// 0: none.
     period_ns: u64,
     next_ns: u64,
@@ -172,28 +266,25 @@ struct Ticks {
     rung_ns: u64,
     /// The host time of that.
     rung_at_ns: u64,
-    /// While it dozes, a guest gets no periodic tick before this time.
-    rests_until_ns: u64,
     /// The wall clock less the guest's clock, at the last tick.
     wall_offset_ns: u64,
-    /// The last tick has woken a tickless guest from its doze, to which it is likely to return at once.
-    is_brief: bool,
+    /// When the timer thread wakes.
+    timer_at: u64,
+    /// The length of the guest's last wait.
+    last_wait_ns: u64,
 }
 
 impl Ticks {
     /// The time of the next periodic tick. Ticks that the guest could not take in time count as one, as with the real
-    /// chip.
-    fn periodic(&mut self, state: &mut State, may_doze: bool, now: u64) -> u64 {
-        // The timer of a paused machine is off, and starts a new period when the machine resumes.
-        let period_ns = if state.paused { 0 } else { state.period_ns };
-        if period_ns != self.period_ns || self.dozed && !state.dozes {
+    /// chip. A guest that `dozes` has an alarm, and waits.
+    fn periodic(&mut self, period_ns: u64, dozes: bool, now: u64) -> u64 {
+        if period_ns != self.period_ns || self.dozed && !dozes && self.next_ns <= now {
             (self.period_ns, self.next_ns) = (period_ns, now + period_ns);
         }
-        state.dozes = may_doze && state.idle && period_ns > 0 && (self.next_ns <= now || self.is_brief);
-        (self.dozed, self.is_brief) = (state.dozes, self.is_brief && !state.dozes && self.next_ns > now);
+        self.dozed = dozes;
         match period_ns {
             0 => u64::MAX,
-            _ if state.dozes => self.rests_until_ns.max(self.last_ns + DOZE_NS),
+            _ if dozes => self.last_ns + DOZE_NS,
             _ => self.next_ns,
         }
     }
@@ -230,52 +321,39 @@ impl Ticks {
 }
 
 /// Runs until the machine has ended or is gone.
-pub(super) fn run(events: &Weak<HostEvents>) {
+fn run(events: &Weak<HostEvents>, timer: &TimerFd) {
     set_realtime_priority();
     confine_thread(ThreadKind::Timer);
-    let mut ticks = Ticks::default();
-    while let Some(events) = events.upgrade() {
+    while events.upgrade().is_some_and(|events| look(&events)) {
+        timer.wait().expect("the timer is open");
+    }
+}
+
+/// Does what is due, and sets the timer. Returns false if the machine has ended.
+fn look(events: &HostEvents) -> bool {
+    loop {
         let mut state = events.state();
         if state.ended {
-            return;
+            return false;
         }
-        // From here on, the vCPU thread reports every new alarm.
-        events.timing.wakes_at_ns.store(u64::MAX, SeqCst);
-        let alarm_ns = events.safepoints.alarm_ns().filter(|_| !state.paused);
-        let (clock_ns, now) = (events.guest_ns(), events.now_ns());
-        let alarm_at = alarm_ns.map_or(u64::MAX, |alarm_ns| ticks.alarm(alarm_ns, clock_ns, now));
-        let (is_tickless, wall_offset_ns) = (events.is_tickless(), wall_clock_ns().wrapping_sub(clock_ns));
-        // The offset also changes while the guest's clock catches up, so that `alarm_at` is too late.
-        let may_rest = is_tickless && wall_offset_ns.abs_diff(ticks.wall_offset_ns) < DRIFT_NS;
-        ticks.rests_until_ns = if may_rest { events.timing.tick_wanted_ns.load(SeqCst) } else { 0 };
-        // A guest that has not taken its tick yet is about to run.
-        let may_doze = alarm_ns.is_some() && !(ticks.is_brief && state.due.tick);
-        let tick_at = ticks.periodic(&mut state, may_doze, now).min(alarm_at);
-        if tick_at <= now {
-            if let Some(alarm_ns) = alarm_ns.filter(|_| alarm_at <= now) {
-                (ticks.rung_ns, ticks.rung_at_ns) = (alarm_ns, now);
-            } else if alarm_ns.is_some() && events.used_ns().is_some_and(|used_ns| ticks.skips(used_ns, now)) {
-                continue;
-            }
-            ticks.ticked(now);
-            (ticks.wall_offset_ns, ticks.is_brief) = (wall_offset_ns, std::mem::take(&mut state.dozes) && is_tickless);
-            if ticks.is_brief {
-                // Under the lock, so that the guest cannot run without the tick's time.
-                state.due.tick = true;
-                events.anything.store(true, SeqCst);
-                events.expect_time_read(now);
-                drop(state);
-                events.raise(|_| ());
-                continue;
-            }
-            drop(state);
-            events.raise(|state| state.due.tick = true);
+        let plan @ Plan { now, alarm_ns, .. } = events.plan(&mut state);
+        if now < plan.tick_at {
+            let at = plan.look_at.min(events.watch_time(&state, now)).min(events.watch_delay(&mut state, now));
+            // It has expired, whatever it was set to.
+            state.ticks.timer_at = 0;
+            events.set_timer(&mut state, &plan, at);
+            return true;
+        }
+        let ticks = &mut state.ticks;
+        if let Some(alarm_ns) = alarm_ns.filter(|_| plan.alarm_at <= now) {
+            (ticks.rung_ns, ticks.rung_at_ns) = (alarm_ns, now);
+        } else if alarm_ns.is_some() && events.used_ns().is_some_and(|used_ns| ticks.skips(used_ns, now)) {
             continue;
         }
-        let wakes_at = tick_at.min(events.watch_time(now, state.dozes)).min(events.watch_delay(&mut state, now));
-        let rest_ns = (wakes_at - now).min(if state.dozes && is_tickless { TICKLESS_REST_NS } else { LONGEST_REST_NS });
-        events.timing.wakes_at_ns.store(clock_ns.saturating_add(rest_ns), SeqCst);
-        drop(events.reprogrammed.wait_timeout(state, Duration::from_nanos(rest_ns)));
+        ticks.ticked(now);
+        ticks.wall_offset_ns = events.wall_offset_ns();
+        drop(state);
+        events.raise(|state| state.due.tick = true);
     }
 }
 
@@ -284,7 +362,7 @@ mod tests {
     use super::*;
     use crate::machine::memory;
     use crate::machine::safepoint::Safepoints;
-    use lockstep_abi::safepoint::ALARM_NS;
+    use lockstep_abi::safepoint::{ALARM_NS, TICKLESS, TICKLESS_MAGIC};
     use vm_memory::{Bytes, GuestAddress};
 
     const PERIOD_NS: u64 = 10_000_000;
@@ -322,6 +400,35 @@ mod tests {
         }
         let earned = events.now_ns() / DOZE_NS + events.used_ns().unwrap() / (PERIOD_NS / STARVED_DIVISOR);
         assert!(ticks <= earned, "{ticks} ticks instead of {earned}");
+        events.end();
+    }
+
+    #[test]
+    fn a_tickless_guest_that_waits_gets_only_its_alarm_and_the_ticks_that_the_host_wants() {
+        const PAGE: u64 = 4096;
+        let memory = memory::map(memory::MIN).unwrap();
+        let safepoints = Safepoints::new(memory.clone());
+        assert!(safepoints.set_page(PAGE, 0));
+        memory.write_obj(TICKLESS_MAGIC, GuestAddress(PAGE + TICKLESS)).unwrap();
+        let events = HostEvents::new(safepoints, 0, 0);
+        let next_tick_at = |alarm_ns: u64, wanted_ns| {
+            memory.write_obj(alarm_ns, GuestAddress(PAGE + ALARM_NS)).unwrap();
+            events.take_due(PERIOD_NS);
+            events.want_tick(wanted_ns);
+            let mut state = events.state();
+            state.idle = true;
+            let tick_at = events.plan(&mut state).tick_at;
+            state.idle = false;
+            tick_at
+        };
+        next_tick_at(u64::MAX, 0);
+        events.wait(false, false);
+        const HOUR_NS: u64 = 3_600_000_000_000;
+        assert!(next_tick_at(u64::MAX, u64::MAX) > 1000 * HOUR_NS);
+        assert_eq!(next_tick_at(u64::MAX, HOUR_NS), HOUR_NS);
+        assert!((HOUR_NS..2 * HOUR_NS).contains(&next_tick_at(HOUR_NS, u64::MAX)));
+        events.state().ticks.wall_offset_ns += 1_000_000_000;
+        assert!(next_tick_at(u64::MAX, u64::MAX) < HOUR_NS, "after a step of the wall clock");
         events.end();
     }
 }

@@ -99,9 +99,7 @@ fn one_sick_node_or_link_stops_nothing() {
         let sickness = SICKNESSES[seed as usize % SICKNESSES.len()];
         assert_eq!(run(seed, sickness, InjectedBug::Nothing), BTreeMap::new(), "seed {seed}: {sickness:?}");
     }
-    for sickness in [Sickness::Deaf, Sickness::Full] {
-        assert!(run(0, sickness, InjectedBug::WaitForAll).contains_key(&Broken::NoProgress), "{sickness:?}");
-    }
+    assert!(run(0, Sickness::Deaf, InjectedBug::WaitForAll).contains_key(&Broken::NoProgress));
 }
 
 #[test]
