@@ -33,6 +33,7 @@ mod postgres;
 mod processes;
 mod protected;
 mod python;
+mod released;
 mod replay;
 pub mod report;
 mod stalls;
@@ -94,6 +95,20 @@ pub const MEASUREMENTS: &[Measurement] = &[
         about: "what that cluster uses when it is idle (only if named; needs root and postgresql)",
         by_name_only: true,
         run: cluster::idle::run,
+    },
+    Measurement {
+        name: cluster::home::NAME,
+        about: "what sleeping VMs and five idle services add to it (only if named; needs root, postgresql, redis-server, \
+                nginx, mosquitto and python3)",
+        by_name_only: true,
+        run: cluster::home::run,
+    },
+    Measurement {
+        name: cluster::requests::NAME,
+        about: "the system calls and context switches of its primary's host for a request (only if named; needs root, \
+                perf, postgresql and redis-server)",
+        by_name_only: true,
+        run: cluster::requests::run,
     },
     Measurement {
         name: cluster::restore::NAME,

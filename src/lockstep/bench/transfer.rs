@@ -4,7 +4,6 @@
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
@@ -15,13 +14,14 @@ use lockstep_kernels::random::Random;
 use lockstep_replication::phase::Phase;
 
 use super::net::redis::{READY, REDIS};
+use super::released::Released;
 use super::report::{Row, Target};
 use super::statistics::{largest, median};
 use super::{Bench, pause, soon};
 use crate::testbed::load::counting::{Account, Counting, check};
 use crate::testbed::load::redis::{Connection, Reply};
 use crate::testbed::pair::{Alone, Pair, Vm, hear};
-use crate::testbed::process::{Process, lockstep_at, program, with_program};
+use crate::testbed::process::{program, with_program};
 use crate::testbed::site::{SERVER, Site, Visit, channel_address};
 use crate::testbed::{LOOK_EVERY, PATIENCE};
 
@@ -32,9 +32,6 @@ const FILLED_MIB: u64 = 96;
 const CLIENTS: usize = 8;
 /// The speed of a data centre's link. The virtual cable itself is as fast as memory.
 const LINK_GBIT: u32 = 10;
-
-/// The variable with the path of an earlier release, whose transfers are compared.
-const RELEASED: &str = "LOCKSTEP_RELEASED";
 
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let site = Site::new(2, 0)?;
@@ -48,15 +45,15 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         }
         rows.extend(on_a_link(bench, &site, link, samples)?);
     }
-    if let Some(earlier) = std::env::var_os(RELEASED) {
-        rows.push(against(bench, &site, earlier.as_ref())?);
+    if let Some(earlier) = Released::named()? {
+        rows.push(against(bench, &site, &earlier)?);
     }
     rows.extend(switches(bench, &site)?);
     Ok(rows.into())
 }
 
 /// Compares the transfers of a guest at rest with those of an `earlier` program.
-fn against(bench: &Bench, site: &Site, earlier: &Path) -> anyhow::Result<Row> {
+fn against(bench: &Bench, site: &Site, Released { program: earlier, version }: &Released) -> anyhow::Result<Row> {
     let mut rates = [Vec::new(), Vec::new()];
     for _ in 0..5 {
         for (program, rates) in [&*program(), earlier].into_iter().zip(&mut rates) {
@@ -64,9 +61,8 @@ fn against(bench: &Bench, site: &Site, earlier: &Path) -> anyhow::Result<Row> {
             rates.push(rate_mb_s(&with_program(program, || bench.block_on(at_rest(site)))?));
         }
     }
-    let version = Process::start(RELEASED, lockstep_at(earlier, ["--version"]), None)?.succeeds()?;
     let [own, earlier] = rates;
-    Ok(Row::new(NAME, format!("transfer / that of {}", version.trim()), median(&own) / median(&earlier), "")
+    Ok(Row::new(NAME, format!("transfer / that of {version}"), median(&own) / median(&earlier), "")
         .note(format!("MB/s, on a cable without limit: {own:.0?} against {earlier:.0?}")))
 }
 

@@ -3,11 +3,14 @@
 
 pub mod applications;
 pub mod docker;
+pub mod home;
 pub mod idle;
 pub mod network;
 pub mod page;
+pub mod requests;
 pub mod restore;
 mod servers;
 pub mod speed;
+mod threads;
 mod usage;
 mod vm;

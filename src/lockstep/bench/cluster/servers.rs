@@ -87,6 +87,12 @@ pub fn image_of(cluster: &Cluster, name: &str, programs: &[PathBuf]) -> anyhow::
     Ok(image.context("`lockstep run` has kept no image")?.display().to_string())
 }
 
+/// Protects a script as the VM `vm-PORT`, with that port, a volume at `/data`, and more `options`.
+pub fn protect(cluster: &Cluster, image: &str, port: u16, options: &str, script: &str) -> anyhow::Result<()> {
+    let protect = format!("protect vm-{port} -p {port}:{port} -v data-{port}:/data --root {image} {options} --");
+    cluster.lockstep(0, protect.split_whitespace().chain(["/bin/sh", "-ec", script]))?.succeeds().map(drop)
+}
+
 /// A running server. Its processes end with its cluster.
 pub struct Server {
     service: Service,
@@ -132,11 +138,19 @@ impl Server {
         port: u16,
         options: &str,
     ) -> anyhow::Result<Self> {
-        let protect = format!("protect vm-{port} -p {port}:{port} -v data-{port}:/data --root {image} {options} --");
-        let words = protect.split_whitespace().chain(["/bin/sh", "-ec"]);
-        cluster.lockstep(0, words.chain([&*service.script("/data/own", port)?]))?.succeeds()?;
+        protect(cluster, image, port, options, &service.script("/data/own", port)?)?;
         let forward = cluster.lockstep(OPERATOR, format!("forward vm-{port} {port}").split(' '))?;
         Self::at(cluster, service, ("127.0.0.1", port), forward)
+    }
+
+    /// The same, reached at the published port of its primary's host, which is returned too.
+    pub fn at_primary(cluster: &Cluster, service: Service, image: &str, port: u16) -> anyhow::Result<(Self, usize)> {
+        protect(cluster, image, port, "", &service.script("/data/own", port)?)?;
+        let (host, _) = super::vm::primary(cluster, &format!("vm-{port}"))?;
+        let server =
+            Server { service, address: SocketAddr::new(guests_address(host).parse()?, port), processes: vec![] };
+        eventually(&format!("{service:?} answers"), || server.answers(cluster).then_some(()))?;
+        Ok((server, host))
     }
 
     fn at(cluster: &Cluster, service: Service, (ip, port): (&str, u16), process: Process) -> anyhow::Result<Self> {
