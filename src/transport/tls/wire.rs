@@ -58,10 +58,15 @@ impl AsyncWrite for Wire {
         context: &mut Context<'_>,
         data: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match data.iter().find(|part| !part.is_empty()) {
-            Some(first) if self.has_short_packets => self.poll_send_segment(context, first),
-            Some(_) | None => Pin::new(&mut self.socket).poll_write_vectored(context, data),
+        if !self.has_short_packets {
+            return Pin::new(&mut self.socket).poll_write_vectored(context, data);
         }
+        // A failing handshake writes only once, and its alert is not the first part.
+        let mut segment = Vec::with_capacity(SHORT_SEGMENT_BYTES);
+        for part in data {
+            segment.extend_from_slice(&part[..part.len().min(SHORT_SEGMENT_BYTES - segment.len())]);
+        }
+        self.poll_send_segment(context, &segment)
     }
 
     fn is_write_vectored(&self) -> bool {
