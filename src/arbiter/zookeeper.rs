@@ -22,6 +22,7 @@ mod tunnel;
 pub mod value;
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak, mpsc};
+use std::time::Duration;
 
 use lockstep_os::task;
 use tokio::runtime::Handle;
@@ -29,7 +30,7 @@ use tokio::sync::watch;
 use zookeeper_client as zk;
 
 pub use self::server_session::ServerSession;
-use self::server_session::{CONNECT_PATIENCE, News, Pace};
+use self::server_session::{CONNECT_PATIENCE, News, Pace, REPLICA_SESSION_TIMEOUT, SESSION_TIMEOUT};
 use super::ensemble::{Ensemble, Io, Server, Silence, Trouble};
 use super::register::{from_text, to_text};
 use super::standing::{Standing, check_claim, check_vm, gone};
@@ -83,6 +84,8 @@ pub struct Sessions {
     ensemble: Ensemble<ServerSession>,
     uri: EnsembleUri,
     news: News,
+    /// That of [`prompt`](Self::prompt) sessions.
+    timeout: Duration,
     /// The links for [`prompt`](Self::prompt), from its first use on.
     lookout: OnceLock<watch::Receiver<Vec<Arc<ServerSession>>>>,
 }
@@ -90,8 +93,12 @@ pub struct Sessions {
 impl Sessions {
     /// Starts to open a session to each server.
     pub fn open(uri: &EnsembleUri) -> Result<Arc<Self>, ArbiterError> {
+        Self::with_timeout(uri, SESSION_TIMEOUT)
+    }
+
+    fn with_timeout(uri: &EnsembleUri, timeout: Duration) -> Result<Arc<Self>, ArbiterError> {
         let (io, news) = (Io::start().map_err(ArbiterError::Thread)?, News::new());
-        let pace = if uri.is_own_cluster() { Pace::Relaxed } else { Pace::Prompt };
+        let pace = if uri.is_own_cluster() { Pace::Relaxed } else { Pace::Prompt(timeout) };
         let link = linker(io.handle(), uri, pace, &news);
         let named = uri.servers.iter().filter(|_| !uri.is_own_cluster());
         let links = named.map(|server| link(server.to_string())).collect();
@@ -99,10 +106,11 @@ impl Sessions {
         if uri.is_own_cluster() {
             own_cluster::follow_arbiters(&ensemble, link)?;
         }
-        Ok(Arc::new(Sessions { ensemble, uri: uri.clone(), news, lookout: OnceLock::new() }))
+        Ok(Arc::new(Sessions { ensemble, uri: uri.clone(), news, timeout, lookout: OnceLock::new() }))
     }
 
-    /// The same, but a process's users of the cluster's own arbiters share their sessions, each of which costs pings.
+    /// For replicas and storage nodes. A process's users of the cluster's own arbiters share their sessions, each of
+    /// which costs pings.
     pub(crate) fn shared(uri: &EnsembleUri) -> Result<Arc<Self>, ArbiterError> {
         static SHARED: Mutex<Weak<Sessions>> = Mutex::new(Weak::new());
         if !uri.is_own_cluster() {
@@ -111,7 +119,9 @@ impl Sessions {
         let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
         match shared.upgrade().filter(|sessions| sessions.uri == *uri) {
             Some(sessions) => Ok(sessions),
-            None => Self::open(uri).inspect(|sessions| *shared = Arc::downgrade(sessions)),
+            None => {
+                Self::with_timeout(uri, REPLICA_SESSION_TIMEOUT).inspect(|sessions| *shared = Arc::downgrade(sessions))
+            }
         }
     }
 
@@ -146,7 +156,7 @@ impl Sessions {
             if !self.uri.is_own_cluster() {
                 return servers;
             }
-            let link = linker(self.handle(), &self.uri, Pace::Prompt, &self.news);
+            let link = linker(self.handle(), &self.uri, Pace::Prompt(self.timeout), &self.news);
             lookout::start(self.handle(), servers, self.news.changes.subscribe(), link)
         })
     }

@@ -19,7 +19,10 @@ use crate::uri::{Credentials, EnsembleUri};
 /// The session time-out that lockstep asks for. Its own arbiters grant it; ZooKeeper grants no less than twice its tick
 /// (4 s by default). The ephemeral nodes of a process disappear this long after its last message, so this is also the
 /// time to detect a dead host.
-const SESSION_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The same for a replica in a cluster. Each VM has two, and no failover waits for their nodes to disappear.
+pub(super) const REPLICA_SESSION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time-out of a session that only carries requests, which have time limits of their own. A server is pinged five
 /// times in each time-out, and at [`SESSION_TIMEOUT`] that would be most of an idle cluster's work.
@@ -41,7 +44,8 @@ const SHORT_LIVED: Duration = Duration::from_secs(2);
 /// How soon the two ends of a session notice each other's death.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pace {
-    Prompt,
+    /// With this time-out, unless the server is too slow for it.
+    Prompt(Duration),
     Relaxed,
 }
 
@@ -154,11 +158,11 @@ impl Keeper {
 
     async fn open_again_and_again(&self) {
         let [first, longest] = RECONNECT;
-        let (server, mut pause, mut session_timeout) = (&self.address, first, SESSION_TIMEOUT);
+        let (server, mut pause, mut session_timeout) = (&self.address, first, Duration::ZERO);
         loop {
             let opened = async {
                 let session = match self.pace {
-                    Pace::Prompt => self.connect_adapting(&mut session_timeout).await?,
+                    Pace::Prompt(least) => self.connect_adapting(least, &mut session_timeout).await?,
                     Pace::Relaxed => self.connect(RELAXED_SESSION_TIMEOUT).await?,
                 };
                 // A command must know the newest members before it hears of their work.
@@ -174,7 +178,7 @@ impl Keeper {
                         () = roster.follow(&session, &self.uri) => {}
                         () = self.news.loss_of(server), if self.pace == Pace::Relaxed => {}
                     }
-                    if self.pace == Pace::Prompt {
+                    if self.pace != Pace::Relaxed {
                         // There may be no relaxed session.
                         let _ = self.news.losses.send(server.clone());
                     }
@@ -202,14 +206,15 @@ impl Keeper {
 
     /// Opens a session, and adapts `session_timeout` to the server's speed. An overloaded server thus gets attempts
     /// less often, and its work on them is not wasted.
-    async fn connect_adapting(&self, session_timeout: &mut Duration) -> Result<Session, Silence> {
+    async fn connect_adapting(&self, least: Duration, session_timeout: &mut Duration) -> Result<Session, Silence> {
+        *session_timeout = least.max(*session_timeout);
         loop {
             let (began, answer_time) = (Instant::now(), *session_timeout * 2 / 5);
             let connected = self.connect(*session_timeout).await;
             match &connected {
                 // The server is fast again. With the long time-out, the death of this host would be noticed late.
-                Ok(_) if *session_timeout > SESSION_TIMEOUT && began.elapsed() < SESSION_TIMEOUT / 5 => {
-                    *session_timeout = SESSION_TIMEOUT;
+                Ok(_) if *session_timeout > least && began.elapsed() < least / 5 => {
+                    *session_timeout = least;
                     continue;
                 }
                 Err(Silence::NotServing) if began.elapsed() >= answer_time => {

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use lockstep_arbiter::names::{escape, unescape};
+use lockstep_os::maxima::maximum;
 
 use super::process_table::unless_missing;
 use crate::files::{Directory, own_directory};
@@ -29,7 +30,9 @@ pub(super) struct Housekeeping {
 impl Housekeeping {
     /// Does the work if it is due, and returns the VMs whose files are gone. `existing` names all VMs, if they are known.
     pub fn run(&mut self, directory: &Path, existing: Option<BTreeSet<String>>) -> Vec<String> {
-        if !self.work.is_busy() && self.last.get_or_insert_with(Instant::now).elapsed() < INTERVAL {
+        if !self.work.is_busy()
+            && self.last.get_or_insert_with(Instant::now).elapsed() < maximum(INTERVAL, INTERVAL / 60)
+        {
             return Vec::new();
         }
         self.last = Some(Instant::now());
@@ -53,15 +56,16 @@ fn delete_unsent_snapshot(directory: &Path, vm: &str) {
 
 /// Like logrotate's `copytruncate`, because the writers are confined and cannot open another file.
 fn rotate_logs(directory: &Path) -> io::Result<()> {
+    let max_bytes = maximum(MAX_LOG_BYTES, 4 << 10);
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         let is_log = path.extension().is_some_and(|extension| extension == "log");
-        if is_log && path.symlink_metadata()?.len() > MAX_LOG_BYTES {
+        if is_log && path.symlink_metadata()?.len() > max_bytes {
             let mut log = File::options().read(true).write(true).open(&path)?;
             let (mode, older) = (log.metadata()?.mode(), path.with_extension("log.1"));
             let mut older = File::options().create(true).write(true).truncate(true).mode(mode).open(older)?;
-            log.seek(SeekFrom::End(-(MAX_LOG_BYTES as i64)))?;
-            io::copy(&mut (&log).take(2 * MAX_LOG_BYTES), &mut older)?;
+            log.seek(SeekFrom::End(-(max_bytes as i64)))?;
+            io::copy(&mut (&log).take(2 * max_bytes), &mut older)?;
             log.set_len(0)?;
         }
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use lockstep_arbiter::SharedValue;
 use lockstep_hypervisor::host::events::Event;
+use lockstep_os::maxima::maximum;
 use serde::{Deserialize, Serialize};
 
 use super::{Document, MAX_BYTES, RecordError, VERSION};
@@ -64,7 +65,7 @@ impl RecentEvents {
         if self.events.contains(event) {
             return;
         }
-        let too_many = (self.events.len() + 1).saturating_sub(KEPT);
+        let too_many = (self.events.len() + 1).saturating_sub(maximum(KEPT, 4));
         self.events.drain(..too_many);
         self.events.push(event.clone());
         // Nobody could read a longer record. The output of old ends goes first.

@@ -11,6 +11,7 @@
 
 use crate::status::histogram::Histogram;
 use lockstep_machine::machine::interface::Stream;
+use lockstep_os::maxima::maximum;
 use lockstep_replication::output_gate::HeldOutputs;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -66,7 +67,7 @@ impl Scrollback {
         Scrollback {
             ring: VecDeque::new(),
             start: 0,
-            capacity,
+            capacity: maximum(capacity, capacity.min(64 << 10)),
             errors: VecDeque::new(),
             released: 0,
             held,

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use lockstep_abi::streams::{ERROR, HEADER_BYTES};
 use lockstep_machine::machine::interface::Stream;
+use lockstep_os::maxima::maximum;
 
 use super::archive::{Batch, Verified};
 use super::buffer::ConsoleBuffer;
@@ -182,7 +183,7 @@ impl Writer {
                 others.entry(other).or_default().push(entry.path());
             }
         }
-        for (old, files) in others.iter().take(others.len().saturating_sub(KEPT_SEGMENTS - 1)) {
+        for (old, files) in others.iter().take(others.len().saturating_sub(maximum(KEPT_SEGMENTS, 2) - 1)) {
             // On a full disk, the newest output matters more.
             if !containers.is_empty()
                 && let Err(error) = self.archive(*old, containers)

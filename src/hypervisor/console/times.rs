@@ -3,6 +3,8 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use lockstep_os::maxima::maximum;
+
 /// Output within this time of the last mark gets none of its own, in nanoseconds.
 const RESOLUTION_NS: u64 = 1_000_000;
 /// The most marks in memory.
@@ -18,7 +20,7 @@ impl Times {
 
     pub(super) fn note(&mut self, position: u64, wall_ns: u64) {
         if self.0.back().is_none_or(|(_, last_ns)| last_ns.abs_diff(wall_ns) >= RESOLUTION_NS) {
-            if self.0.len() == MOST_MARKS {
+            if self.0.len() == maximum(MOST_MARKS, 256) {
                 self.0.pop_front();
             }
             self.0.push_back((position, wall_ns));

@@ -22,6 +22,7 @@ use lockstep_hypervisor::files::create_private_directory;
 use lockstep_hypervisor::output::{messages, wait};
 use lockstep_hypervisor::process::raise_descriptor_limit;
 use lockstep_hypervisor::units;
+use lockstep_os::maxima::maximum;
 use lockstep_os::task::{self, AnyFuture, Runtime};
 use nix::unistd::User;
 use tokio::sync::watch;
@@ -209,6 +210,7 @@ fn plan(args: &ArbiterArgs) -> anyhow::Result<Plan> {
         max_connections: Settings::default()
             .max_connections
             .min(raise_descriptor_limit().saturating_sub(OTHER_DESCRIPTORS)),
+        snapshot_entries: maximum(Settings::default().snapshot_entries, 50),
         ..Settings::default()
     };
     Ok(Plan {

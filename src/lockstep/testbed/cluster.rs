@@ -36,6 +36,8 @@ pub struct Cluster {
     daemons: Vec<Process>,
     /// The processes that keep the computers' namespaces.
     computers: Vec<Process>,
+    /// More variables for all programs.
+    environment: &'static [(&'static str, &'static str)],
     site: Site,
     /// After the site, whose end ends all processes.
     directory: TempDir,
@@ -47,7 +49,14 @@ impl Cluster {
         Self::boot()?.form()
     }
 
-    /// The same, but each flush on a host takes 2 ms longer.
+    /// The same, with more variables for all programs.
+    pub fn with_environment(environment: &'static [(&'static str, &'static str)]) -> anyhow::Result<Self> {
+        let mut cluster = Self::boot()?;
+        cluster.environment = environment;
+        cluster.form()
+    }
+
+    /// As [`Cluster::start`], but each flush on a host takes 2 ms longer.
     pub fn with_slow_disk() -> anyhow::Result<Self> {
         let cluster = Self::boot()?;
         let [source, library] = ["c", "so"].map(|end| cluster.directory().join("slow_flush").with_extension(end));
@@ -67,7 +76,7 @@ impl Cluster {
         // Servers and VMs run as other users.
         let directory = tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir()?;
         let site = Site::new(HOSTS.len(), 0)?;
-        let mut cluster = Cluster { daemons: Vec::new(), computers: Vec::new(), site, directory };
+        let mut cluster = Cluster { daemons: Vec::new(), computers: Vec::new(), environment: &[], site, directory };
         for (computer, name) in NAMES.into_iter().chain(["operator"]).enumerate() {
             let own = cluster.directory().join(computer.to_string());
             std::fs::create_dir(&own)?;
@@ -115,7 +124,7 @@ impl Cluster {
         command.env("DOCKER_HOST", "unix:///nonexistent");
         command.env("HOME", self.directory().join(computer.to_string()).join("home"));
         // Otherwise each host would choose by itself, and a report could name another back end than it has measured.
-        command.env(backend::VARIABLE, Backend::current().name());
+        command.env(backend::VARIABLE, Backend::current().name()).envs(self.environment.iter().copied());
         let words: Vec<&str> = words.into_iter().collect();
         command.args(&words);
         Process::start(&words[..words.len().min(3)].join(" "), command, Some(&self.network(computer)))

@@ -9,6 +9,7 @@ use std::sync::{
 use std::thread;
 
 use bytes::{Bytes, BytesMut};
+use lockstep_os::maxima::maximum;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::error::{StoreError, io};
@@ -67,7 +68,7 @@ impl Default for Options {
             growth_bytes: 64 << 20,
             headroom_bytes: 64 << 20,
             reserve_bytes: MAX_ROWS as u64 * 4096,
-            journal_bytes: 32 << 20,
+            journal_bytes: maximum(32 << 20, 1 << 20),
             cache_bytes: 64 << 20,
             unflushed_bytes: 64 << 20,
             threads: true,

@@ -15,6 +15,7 @@ use crate::chain::storage::Version;
 use crate::clock::boot_clock_ns;
 use crate::link::{NodeConnection, Outgoing};
 use crate::wire::{Caller, FrameError, put, read};
+use lockstep_os::maxima::maximum;
 use lockstep_transport::Stream;
 use lockstep_transport::accept::with_write_timeout;
 use std::collections::{BTreeMap, BTreeSet};
@@ -300,7 +301,7 @@ impl Logs {
                     // The last copy stays left.
                     (copy, *is_left) = (copy.saturating_add(1), false);
                 }
-                let files = LogFiles::open(&copies::directory(&directory, copy), SEGMENT_BYTES)?;
+                let files = LogFiles::open(&copies::directory(&directory, copy), maximum(SEGMENT_BYTES, 256 << 10))?;
                 opened.store(copy, Ordering::Relaxed);
                 Ok(ServedLog::new((identity.of_copy(copy), log), files, addresses.clone(), memory.clone()))
             };

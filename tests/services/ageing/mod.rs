@@ -5,9 +5,11 @@ mod batches;
 mod clocks;
 mod endurance;
 mod growth;
+mod heap;
 mod hosted;
 mod scale;
 mod usage;
+mod year;
 
 use crate::catalogue::{Service, services};
 use crate::files::Files;

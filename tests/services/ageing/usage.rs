@@ -73,22 +73,30 @@ pub fn of_processes_allowing(
     allowance_kib: fn(Pid) -> Option<u64>,
 ) -> Vec<Figure> {
     let of_process = |pid: Pid| {
-        let read = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).ok();
-        let count = |directory| Some(fs::read_dir(format!("/proc/{pid}/{directory}")).ok()?.count() as u64);
-        read("comm").filter(|name| name == "lockstep\n")?;
-        let owner = format!("{host} {} [{pid}]", job(pid)?);
+        let owner = owner(host, pid)?;
         Some([
             Figure {
                 allowance: allowance_kib(pid)?,
                 ..Figure::new(&owner, "KiB", memory_kib(pid)?, Some(tolerance_kib))
             },
-            Figure::new(&owner, "descriptors", count("fd")?, Some(4)),
-            Figure::new(&owner, "threads", count("task")?, Some(3)),
+            Figure::new(&owner, "descriptors", count(pid, "fd")?, Some(4)),
+            Figure::new(&owner, "threads", count(pid, "task")?, Some(3)),
         ])
     };
     let figures = Vec::from_iter(network.processes().into_iter().filter_map(of_process).flatten());
     assert!(!figures.is_empty(), "{host} runs no process of lockstep");
     figures
+}
+
+/// Names a process of lockstep. `None`: it is another program, or has ended.
+pub fn owner(host: &str, pid: Pid) -> Option<String> {
+    fs::read_to_string(format!("/proc/{pid}/comm")).ok().filter(|name| name == "lockstep\n")?;
+    Some(format!("{host} {} [{pid}]", job(pid)?))
+}
+
+/// The number of entries in one of a process's directories in `/proc`.
+pub fn count(pid: Pid, directory: &str) -> Option<u64> {
+    Some(fs::read_dir(format!("/proc/{pid}/{directory}")).ok()?.count() as u64)
 }
 
 /// The subcommand of a process, or `replica of VM`.

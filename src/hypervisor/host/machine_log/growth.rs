@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use lockstep_os::maxima::maximum;
 use lockstep_store::machine_log::upkeep::Upkeep;
 use lockstep_store::space::FileSystem;
 use tokio::time::Instant;
@@ -57,7 +58,7 @@ impl Growth {
     /// Whether the log is long, or has taken half of the room that it had.
     pub fn is_due(&self, logged: u64) -> bool {
         let headroom = self.limit.saturating_sub(logged).max(self.least_bytes(logged));
-        logged - self.covered >= headroom.min(self.memory_bytes.max(DUE_BYTES))
+        logged - self.covered >= headroom.min(maximum(self.memory_bytes.max(DUE_BYTES), STEP_BYTES))
     }
 
     /// Whether the next snapshot should be whole. An increment keeps the files of the snapshots before it.

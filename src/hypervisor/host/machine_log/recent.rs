@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use lockstep_os::maxima::maximum;
 use lockstep_store::machine_log::Batch;
 
 /// A writer stalls its machine before so many bytes are not durable.
@@ -63,19 +64,20 @@ impl Pack {
 
 impl Recent {
     pub fn push(&mut self, batch: Batch) {
+        let max_bytes = maximum(MAX_BYTES, 256 << 10);
         self.bytes += batch.bytes.len();
         self.loose.push_back(batch);
-        if self.loose.len() > LOOSE_BATCHES && self.bytes - self.packed_bytes > LOOSE_BYTES {
+        if self.loose.len() > maximum(LOOSE_BATCHES, 64) && self.bytes - self.packed_bytes > LOOSE_BYTES {
             let pack = Pack::take(&mut self.loose);
             self.packed_bytes += pack.bytes.len();
             self.packs.push_back(pack);
         }
-        while let Some(old) = self.packs.pop_front_if(|pack| self.bytes - pack.bytes.len() >= MAX_BYTES) {
+        while let Some(old) = self.packs.pop_front_if(|pack| self.bytes - pack.bytes.len() >= max_bytes) {
             self.bytes -= old.bytes.len();
             self.packed_bytes -= old.bytes.len();
         }
         while self.packs.is_empty()
-            && self.bytes > MAX_BYTES
+            && self.bytes > max_bytes
             && let Some(old) = self.loose.pop_front()
         {
             self.bytes -= old.bytes.len();

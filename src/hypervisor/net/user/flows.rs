@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+use lockstep_os::maxima::maximum;
+
 use super::packet::{Flow, Ip};
 
 /// The most connections of each age.
@@ -28,7 +30,7 @@ impl Flows {
             self.old.remove(&flow);
         } else if let Some(next) = ip.acknowledged() {
             self.young.insert(flow, next);
-            if self.young.len() == MOST {
+            if self.young.len() == maximum(MOST, 64) {
                 self.age();
             }
         }

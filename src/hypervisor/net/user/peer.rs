@@ -10,6 +10,7 @@ use std::task::{Context, Poll, Waker};
 use lockstep_inet::{Card, Endpoint, Envelope, Error, Id, Link, Offload, Protocol, Stack};
 use lockstep_machine::machine::packets::{HEADER, Packets};
 use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_os::maxima::maximum;
 use lockstep_transport::timer::Timer;
 use tokio::sync::Notify;
 
@@ -105,7 +106,7 @@ impl Peer {
         let mut stack =
             Stack::new(Some(Card { hardware: SWITCH_MAC, mtu, checksums: true, segments: false }), MEMORY, &key);
         stack.configure(own, 32, Some(guest));
-        stack.limit_time_wait(MAX_TIME_WAIT);
+        stack.limit_time_wait(maximum(MAX_TIME_WAIT, 16));
         let inner = Inner { stack, scratch: vec![0; 64 << 10].into(), has_ended: false, wakers: BTreeMap::new(), mtu };
         Ok(Arc::new(Peer { inner: Mutex::new(inner), has_output: Notify::new(), timer: Default::default(), guest }))
     }

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
+use lockstep_os::maxima::maximum;
 use tokio::task::spawn_blocking;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -27,7 +28,7 @@ pub struct Series {
 impl Series {
     /// Whether a new series should begin, because a restore would read too much that is outdated.
     pub fn is_long(&self) -> bool {
-        self.length >= MAX_LENGTH || self.shared.0 > 2 * self.first_bytes
+        self.length >= maximum(MAX_LENGTH, 3) || self.shared.0 > 2 * self.first_bytes
     }
 
     /// Stores the next snapshot as [`LogAccess::store_snapshot`] does. `file` has what follows the bytes that it shares
