@@ -74,6 +74,8 @@ fn before_a_linux_guest_is_reset() {
     console.sees("the second boot", |seen| (seen.text().matches("booted").count() == 2).then_some(()));
     let digests = |status: &Status| Some(status.log_kinds.iter().find(|kind| kind.kind == "digest")?.entries);
     let before = pair.says(0, "a digest", digests);
+    // An idle guest has no digests.
+    console.type_bytes(b"x");
     pair.says(0, "another digest", |status| digests(status).filter(|now| *now > before));
     console.type_bytes(b"\n");
     // The backup replays the whole log before it ends.

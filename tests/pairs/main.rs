@@ -23,6 +23,7 @@ mod failover;
 mod fencing;
 mod health;
 mod host_network;
+mod idle_guest;
 mod join_any_time;
 mod join_during_snapshot;
 mod keep_last;

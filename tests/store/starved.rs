@@ -9,7 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 use support::console::reports;
-use support::linux::busybox_image;
+use support::linux::compiled_image;
 use support::pair::{Pair, Setup};
 
 use crate::logged::Logged;
@@ -37,8 +37,9 @@ fn signal_stubs(host: &Process, signal: Signal) {
 #[test]
 fn a_starved_guest_needs_no_horizons_and_no_snapshot() {
     let store = nodes::start_with(None, "16M", "--snapshot-every 0");
-    let image = busybox_image(store.files.path(), "root", &[("idle", "echo ready; exec busybox sleep 1d")]);
-    let mut setup = Setup::program(image, words("/bin/sh /idle"));
+    // A guest without timers would not wake, and so not starve.
+    let code = "#include <unistd.h>\nint main() { for (write(1, \"ready\\n\", 6);;) usleep(100000); }";
+    let mut setup = Setup::program(compiled_image(store.files.path(), code), words("/program"));
     // The first snapshot is due after half of that.
     (setup.memory_mib, setup.options) = (272, words("--backend process --snapshot-after 6s"));
     let mut vm = Logged::start(&store, setup, "");

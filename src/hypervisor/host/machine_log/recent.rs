@@ -64,7 +64,7 @@ impl Pack {
 
 impl Recent {
     pub fn push(&mut self, batch: Batch) {
-        let max_bytes = maximum(MAX_BYTES, 256 << 10);
+        let max_bytes = maximum(MAX_BYTES, 2 << 20);
         self.bytes += batch.bytes.len();
         self.loose.push_back(batch);
         if self.loose.len() > maximum(LOOSE_BATCHES, 64) && self.bytes - self.packed_bytes > LOOSE_BYTES {
