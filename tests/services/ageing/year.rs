@@ -63,7 +63,8 @@ fn sample(cluster: &Cluster) -> Vec<Figure> {
             figures.extend([
                 Figure::new(&owner, "bytes of heap", bytes, Some(HEAP_NOISE_BYTES)),
                 Figure::new(&owner, "descriptors", descriptors, Some(4)),
-                Figure::new(&owner, "threads", threads, Some(3)),
+                // A pool keeps the threads of a burst for some seconds.
+                Figure::new(&owner, "threads", threads, Some(8)),
             ]);
         }
         let data = cluster.directory().join(format!("{host}/lib/lockstep/cluster"));
