@@ -21,7 +21,7 @@ static PERFORMANCE_CORES: LazyLock<Vec<usize>> =
     LazyLock::new(|| parse_list(&std::fs::read_to_string("/sys/devices/cpu_core/cpus").unwrap_or_default()));
 
 static IS_SOFTWARE: LazyLock<bool> = LazyLock::new(|| {
-    let has_extensions = __cpuid(1).ecx & 1 << 5 != 0 || __cpuid(0x8000_0001).ecx & 1 << 2 != 0;
+    let has_extensions = has_vt_x() || __cpuid(0x8000_0001).ecx & 1 << 2 != 0;
     Backend::current() == Backend::Process || !has_extensions || Path::new("/sys/module/kvm_pvm").exists()
 });
 
@@ -31,6 +31,10 @@ const THIS: Pid = Pid::from_raw(0);
 thread_local! {
     /// The processor to which [`pin`] has confined this thread, and those that it had before.
     static PINNED: Cell<Option<(usize, CpuSet)>> = const { Cell::new(None) };
+}
+
+fn has_vt_x() -> bool {
+    __cpuid(1).ecx & 1 << 5 != 0
 }
 
 /// The numbers in a list such as `0-7,16`.
@@ -65,6 +69,12 @@ pub fn host_kind() -> u32 {
 /// Whether guests run without hardware virtualisation.
 pub(super) fn is_software() -> bool {
     *IS_SOFTWARE
+}
+
+/// Whether KVM says that it uses nested page tables, and not shadow ones.
+pub(super) fn has_nested_paging() -> bool {
+    let path = if has_vt_x() { "/sys/module/kvm_intel/parameters/ept" } else { "/sys/module/kvm_amd/parameters/npt" };
+    !is_software() && std::fs::read_to_string(path).is_ok_and(|value| matches!(value.trim(), "Y" | "1"))
 }
 
 /// Whether the host has two kinds of cores.

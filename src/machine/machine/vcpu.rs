@@ -237,10 +237,19 @@ impl Vcpu {
         self.processor.set_regs(&regs)
     }
 
-    /// Has all [translations forgotten](Vm::forget_translations) before the guest runs again. That is costly, and in
-    /// safe mode a replayed guest rarely runs.
-    pub(super) fn forget_translations_later(&mut self) {
-        self.has_stale_translations = true;
+    /// Makes the guest use its page tables as the host has written them. Complete the last access first.
+    pub(super) fn flush_tlb(&mut self) -> Result<(), KvmError> {
+        /// A bit of CR3 that is valid in every mode.
+        const WRITE_THROUGH: u64 = 1 << 3;
+        if !self.vm.has_nested_paging {
+            // Dropping shadow page tables is costly, and in safe mode a replayed guest rarely runs.
+            self.has_stale_translations = true;
+            return Ok(());
+        }
+        // KVM has no call for this, but flushes when CR3 is set to another value. Its nested page tables stay.
+        let sregs = self.sregs()?;
+        self.processor.set_sregs(&kvm_sregs { cr3: sregs.cr3 ^ WRITE_THROUGH, ..sregs })?;
+        self.processor.set_sregs(&sregs)
     }
 
     /// Runs the guest to its next exit.

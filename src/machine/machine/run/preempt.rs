@@ -175,7 +175,7 @@ impl Machine {
             }
             arrival = contents.arrival;
         }
-        self.vcpu.forget_translations_later();
+        self.vcpu.flush_tlb().map_err(failed("skip to a preemption"))?;
         self.pages.expect_preemptions();
         self.debugger_skips();
         let Some(Arrival { polls, stop, is_forced }) = arrival else {

@@ -11,6 +11,7 @@ use vm_memory::MmapRegion;
 
 use super::{KvmError, failed, kvm};
 use crate::machine::process::{Opened, Spaces};
+use crate::machine::processors;
 use crate::machine::ram::Ram;
 use crate::machine::root_image::RootImage;
 use crate::machine::safepoint::PAGE;
@@ -23,6 +24,8 @@ pub struct Vm {
     host: Host,
     /// Reading KVM's log of written pages does not empty it.
     keeps_log: bool,
+    /// It is known that only the processor's TLB has copies of the guest's page tables.
+    pub(super) has_nested_paging: bool,
     /// In [`RAM_SLOTS`]. KVM uses it as long as the virtual machine exists.
     pub(super) ram: Ram,
     /// Slot 1, likewise.
@@ -37,18 +40,19 @@ enum Host {
 impl Vm {
     /// Gives the virtual machine `fd` this RAM, and no root image.
     pub(crate) fn new(fd: VmFd, ram: Ram) -> Result<Self, KvmError> {
-        let vm = Vm { host: Host::Kvm(fd), keeps_log: false, ram, root: None };
+        let vm = Vm { host: Host::Kvm(fd), keeps_log: false, has_nested_paging: false, ram, root: None };
         vm.log_written_pages(false).map(|()| vm)
     }
 
     /// KVM gets the RAM at the first call of [`log_written_pages`](Self::log_written_pages).
     pub(super) fn in_kvm(fd: VmFd, ram: Ram, root: Option<Arc<RootImage>>) -> Result<Self, KvmError> {
-        let vm = Vm { keeps_log: kvm::keep_dirty_log(&fd), host: Host::Kvm(fd), ram, root };
+        let (keeps_log, has_nested_paging) = (kvm::keep_dirty_log(&fd), processors::has_nested_paging());
+        let vm = Vm { host: Host::Kvm(fd), keeps_log, has_nested_paging, ram, root };
         vm.map_root_image(true).map(|()| vm)
     }
 
     pub(super) fn in_processes(spaces: Arc<Spaces>, ram: Ram, root: Option<Arc<RootImage>>) -> Self {
-        Vm { host: Host::Process(spaces), keeps_log: false, ram, root }
+        Vm { host: Host::Process(spaces), keeps_log: false, has_nested_paging: false, ram, root }
     }
 
     /// # Panics
