@@ -14,6 +14,7 @@ mod doctor;
 mod exact;
 mod full_memory;
 mod fuzzer;
+mod generated_code;
 mod guest_cpuid;
 mod guest_faults;
 mod guest_runtime;

@@ -146,6 +146,10 @@ pub mod pv {
     /// takes them from there. Machines before revision 6 ignore it.
     #[doc(hidden)]
     pub const LOG_FLAGS: u64 = 0x0c8;
+    /// write u64: a hint that the guest may now pass no safepoint for long: 1 if it returns to a loop that was
+    /// preempted, otherwise 0. The host may empty its dirty log. This does not change the machine's state.
+    #[doc(hidden)]
+    pub const LONG_LOOP: u64 = 0x0d0;
     /// write u64: the guest-physical address of a page, plus the number of pages that follow it. If all of them are in
     /// RAM and none is the safepoint page, they become zero, and the host frees their memory. Before the guest uses one
     /// as a page table, it must write all of it. read u64: [`DISCARD_MOST_PAGES`]; older machines answer with all ones.

@@ -118,19 +118,25 @@ fn tick(registers: &mut Registers) {
         Code::Rewritten(_) if stubs::is_on_bridge(registers.rip) => return,
         Code::Vdso => registers.rip = vdso::restart_address(registers.rip),
         Code::Program | Code::Rewritten(_) => {
-            memory::current().borrow_mut().tripwires.note_preemption(thread::current().id)
+            memory::current().borrow_mut().tripwires.note_preemption(thread::current().id, registers.rip)
         }
     }
-    resume::preempt(registers);
+    // The next preemption need not log what the kernel and other threads have written meanwhile.
+    resume::after_turn(registers, || tripwires::hidden::hint_long_loop(true));
+}
+
+/// The access that has caused a page fault with this error code.
+fn intent_of(error: u64) -> Intent {
+    match error {
+        _ if error & WRITE != 0 => Intent::Write,
+        _ if error & FETCH != 0 => Intent::Execute,
+        _ => Intent::Read,
+    }
 }
 
 fn page_fault(registers: &mut Registers, address: u64, error: u64) {
     usage::add(&thread::current(), Used { faults: 1, ..Used::default() });
-    let intent = match error {
-        _ if error & WRITE != 0 => Intent::Write,
-        _ if error & FETCH != 0 => Intent::Execute,
-        _ => Intent::Read,
-    };
+    let intent = intent_of(error);
     let resolved =
         if is_program(address, 1) { fault::resolve(&memory::current(), address, intent) } else { Err(EFAULT) };
     let (signal, code) = match resolved {
@@ -163,6 +169,9 @@ fn handle(registers: &mut Registers, error: u64, was_quiet: bool) {
     let is_write = vector == PAGE_FAULT && error & WRITE != 0;
     if entry::is_kernel(registers.rip) {
         // A time slice may have ended since the kernel checked the page.
+        if vector == PAGE_FAULT && memory::current().borrow().reveal(address) {
+            return;
+        }
         if is_write && is_program(address, 1) && memory::current().borrow().disarm(address) {
             return Stale::Rights.flush(true);
         }
@@ -174,7 +183,8 @@ fn handle(registers: &mut Registers, error: u64, was_quiet: bool) {
         panic!("exception {vector} in the kernel: error {error:#x}, address {address:#x}, {registers:x?}");
     }
     let detached = stubs::detached();
-    let is_trip = is_write && memory::current().borrow_mut().trip(address, thread::current().id, was_quiet);
+    let is_trip = vector == PAGE_FAULT
+        && memory::current().borrow_mut().trip(address, intent_of(error), thread::current().id, was_quiet);
     // Where the program continues, unless it enters a signal handler. That must see the address in `registers`.
     let next = if vector == INVALID_OPCODE
         && let Some(copy) = stubs::copy_of(registers.rip)

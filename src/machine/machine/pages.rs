@@ -66,6 +66,12 @@ impl Bitmap {
         self.0.iter().map(|word| word.count_ones() as usize).sum()
     }
 
+    /// Removes the pages of `words`, and returns how many of them it had.
+    fn remove_all(&mut self, words: &[u64]) -> usize {
+        let remove = |(word, gone): (&mut u64, &u64)| (std::mem::replace(word, *word & !gone) & gone).count_ones();
+        self.0.iter_mut().zip(words).map(remove).sum::<u32>() as usize
+    }
+
     fn remove(&mut self, page: usize) {
         self.0.get_mut(page / 64).into_iter().for_each(|word| *word &= !(1 << (page % 64)));
     }
@@ -94,6 +100,8 @@ struct Collector {
     /// last digest.
     used: Option<Bitmap>,
     retention: Retention,
+    /// Pages that have left the log only for a hint, and have not faulted since.
+    hinted: Bitmap,
     /// Pages written since the last [`DirtyLog::take`], by the number of the log.
     copiers: BTreeMap<u64, Bitmap>,
     /// Those of them that [rest](DirtyLog::rest).
@@ -175,6 +183,7 @@ impl Pages {
             stretch,
             used,
             retention: Retention::default(),
+            hinted: Bitmap::default(),
             copiers: BTreeMap::new(),
             resting: BTreeSet::new(),
             next_copier: 0,
@@ -312,6 +321,9 @@ impl Pages {
         let mut collector = self.collector();
         let empties = !may_keep || collector.retention.before_digest(Instant::now());
         self.inner.collect_by(&mut collector, empties)?;
+        if empties {
+            collector.hinted = Bitmap::default();
+        }
         collector.stretch = collector.logging.then(Bitmap::default);
         drop(collector);
         Ok(self.take_collected_for_digest())
@@ -341,8 +353,9 @@ impl Pages {
         let margin = if collector.logging { 1 } else { 2 };
         let is_cheaper = cost <= (changed * READ_FOR_EACH_CHANGE * margin).min(MOST_READ);
         // A guest that was preempted may be again, which logs all pages in use if KVM has not logged the written ones.
-        let is_needed =
-            collector.retention.was_preempted() || collector.copiers.keys().any(|log| !collector.resting.contains(log));
+        let is_needed = collector.retention.take_followed_hint()
+            || collector.retention.was_preempted()
+            || collector.copiers.keys().any(|log| !collector.resting.contains(log));
         let logs = is_needed || !is_cheaper || (collector.logging && self.inner.ram.allocated().is_err());
         if logs != collector.logging {
             self.inner.vm.log_written_pages(logs)?;
@@ -366,6 +379,29 @@ impl Pages {
         collector.stretch = collector.logging.then(Bitmap::default);
     }
 
+    /// vCPU thread, at an execution point: the guest may reach no other one for long. `resumes`: it was preempted there
+    /// before. Empties the log if that is worth its faults, so that a preemption needs only the loop's own pages.
+    pub(super) fn before_long_loop(&self, resumes: bool) -> Result<(), KvmError> {
+        let mut collector = self.collector();
+        if resumes {
+            return if collector.retention.keeps() {
+                Ok(())
+            } else {
+                self.inner.end_stretch(&mut collector, true).map(drop)
+            };
+        }
+        if !collector.retention.affords_hint(self.inner.count, Instant::now()) {
+            return Ok(());
+        }
+        self.inner.collect_by(&mut collector, false)?;
+        let Collector { stretch, retention, .. } = &mut *collector;
+        if retention.follows_hint(stretch.as_ref().map_or(usize::MAX, Bitmap::count)) {
+            let written = self.inner.end_stretch(&mut collector, true)?;
+            collector.hinted.add(&written.0);
+        }
+        Ok(())
+    }
+
     /// vCPU thread: whether a preemption would log so many pages that the guest should run on. `until` belongs to the
     /// stretch since the last execution point.
     pub(super) fn defers_preemption(&self, until: &mut Option<Instant>) -> Result<bool, KvmError> {
@@ -384,20 +420,17 @@ impl Pages {
     /// Unless it `may_keep` them in the log, their next writes fault again.
     pub(super) fn take_for_preemption(&self, may_keep: bool) -> Result<Vec<u32>, KvmError> {
         let mut collector = self.collector();
-        if !collector.logging {
-            self.inner.vm.log_written_pages(true)?;
-        }
-        collector.logging = true;
         collector.retention.on_preemption(Instant::now());
         self.inner.vm.log_exactly_until(Instant::now() + retention::PREEMPTIONS_EXPECTED);
         let hash = |page: u32| self.inner.ram.page(page as usize).map_or(0, xxh3_64);
-        let keeps = may_keep && collector.retention.are_rewritten(hash);
-        self.inner.collect_by(&mut collector, !keeps)?;
-        let written = collector.stretch.replace(Bitmap::default());
+        let keeps = collector.retention.decide_to_keep(may_keep, hash);
+        let written = self.inner.end_stretch(&mut collector, !keeps)?;
+        if collector.retention.forgives_hints(written.count()) {
+            collector.hinted = Bitmap::default();
+        }
         drop(collector);
         let safepoint_page = self.safepoint_page();
-        let Bitmap(written) = written.unwrap_or_else(|| self.used());
-        let pages = Vec::from_iter(page_numbers(&written).filter(|page| Some(*page) != safepoint_page));
+        let pages = Vec::from_iter(page_numbers(&written.0).filter(|page| Some(*page) != safepoint_page));
         self.collector().retention.sample(if may_keep { &pages[..] } else { &[] }, hash);
         Ok(pages)
     }
@@ -428,6 +461,17 @@ impl Inner {
         Bitmap(self.ram.allocated().unwrap_or_else(|_| vec![u64::MAX; self.count.div_ceil(64)]))
     }
 
+    /// Returns the pages that a preemption would need now, and begins a stretch in which KVM logs all writes.
+    fn end_stretch(&self, collector: &mut Collector, empties: bool) -> Result<Bitmap, KvmError> {
+        if !collector.logging {
+            self.vm.log_written_pages(true)?;
+            collector.logging = true;
+        }
+        self.collect_by(collector, empties)?;
+        let written = collector.stretch.replace(Bitmap::default());
+        Ok(written.or_else(|| collector.used.clone()).unwrap_or_else(|| self.allocated()))
+    }
+
     /// Reads both records of written pages, and adds them to all bitmaps.
     fn collect(&self, collector: &mut Collector) -> Result<(), KvmError> {
         self.collect_by(collector, true)
@@ -436,7 +480,8 @@ impl Inner {
     fn collect_by(&self, collector: &mut Collector, empties: bool) -> Result<(), KvmError> {
         let (of_guest, spared) = if collector.logging { self.vm.read_log(empties)? } else { Default::default() };
         let (mut written, of_host) = (Bitmap(of_guest), memory::take_written(self.ram.low()));
-        let Collector { digest, stretch, used, copiers, .. } = collector;
+        let Collector { digest, stretch, used, copiers, retention, hinted, .. } = collector;
+        retention.charge_hints(hinted.remove_all(&written.0));
         written.add(&of_host);
         digest.iter_mut().chain(stretch).chain(used).for_each(|bitmap| bitmap.add(&written.0));
         spared.into_iter().for_each(|page| written.remove(page));

@@ -514,6 +514,8 @@ impl Machine {
                             self.log_flags(u64::from_le_bytes(address), interface)?;
                         } else if let (pv::INCIDENT, Ok(address)) = (offset, data.try_into()) {
                             self.incident_told(u64::from_le_bytes(address), interface);
+                        } else if let (pv::LONG_LOOP, Ok(resumes)) = (offset, data.try_into()) {
+                            self.before_long_loop(u64::from_le_bytes(resumes) != 0, interface)?;
                         } else if self.revision >= Revision::V4 {
                             if let Some(text) = self.devices.pv.report_text(offset, data, &self.memory) {
                                 interface.report(&text);
@@ -547,7 +549,7 @@ impl Machine {
     fn thread_shown(&mut self, address: u64) -> Option<String> {
         let shown = Shown::read(address, |address, bytes| self.vcpu.read_virtual(address, bytes))?;
         let clock_ns = self.devices.pv.clock_ns(&self.memory);
-        let read = |address, bytes: &mut [u8]| self.vcpu.read_virtual(address, bytes);
+        let read = |address, bytes: &mut [u8]| self.vcpu.read_also_hidden(address, bytes);
         self.tracer.as_mut()?.show(&shown, clock_ns, &read)
     }
 

@@ -109,6 +109,8 @@ static void churn(void) {
     for (long round = 1; round <= 90; round++) {
         for (long page = 0; page < (round / 30 == 1 ? 1 : 40 * MIB / PAGE); page++) at[page * PAGE + 32] = round;
         munmap(use(MIB), MIB);
+        // New or rested code would turn the dirty log on before the long loop.
+        ((void (*)(char *, long))code)(at, 1);
         usleep(10000);
     }
     ((void (*)(char *, long))code)(at, 1 << 28);

@@ -156,6 +156,7 @@ pub fn check(&Registers { rip, rsp, .. }: &Registers, address: u64) {
     if area.is_private_memory() && memory.borrow().watches < MAX_WATCHES {
         watch(pages, rsp, area.protection.write);
     }
+    memory.borrow_mut().note_new_code(page);
 }
 
 /// Whether Java's `pushf` or `fxsave` may need a patch here. They leave undefined flags and the host's

@@ -133,6 +133,12 @@ impl Memory {
         self.map.get(address).is_some_and(|mapping| mapping.access >= needed)
     }
 
+    /// The same, and it is not hidden, so that the access does not fault.
+    pub fn is_accessible(&self, address: u64, write: bool) -> bool {
+        let needed = if write { Access::Write } else { Access::Read };
+        self.map.get(address).is_some_and(|mapping| mapping.access >= needed && !mapping.is_hidden)
+    }
+
     /// Makes the page at `address` accessible. Fails with EFAULT if it is in no area, with EACCES if its area does not
     /// allow the access, with ENXIO after the end of the mapped file, and with ABSENT if it is only on the disk.
     pub fn fault(&mut self, address: u64, intent: Intent) -> Answer<Stale> {
@@ -148,6 +154,7 @@ impl Memory {
             Intent::Execute => execute,
         };
         let write = intent == Intent::Write;
+        self.reveal(page);
         let stale = match (self.map.get(page).filter(|old| old.is_resident() || !write), &area.backing) {
             _ if !is_allowed => Err(EACCES),
             (Some(old), _) => self.fault_in_mapped(start, area, page, old.frame, write),

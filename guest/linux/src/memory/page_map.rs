@@ -12,7 +12,7 @@ use lockstep_runtime::{memory, safepoint};
 use crate::arch::entry;
 use crate::errno::{Answer, ENOMEM};
 use crate::memory::frames::{self, DIRECT_MAP, DIRECT_MAP_BYTES, Frame, PAGE};
-use crate::memory::sample::Sample;
+use crate::memory::sample::{Kind, Samples};
 
 const PRESENT: u64 = 1;
 const WRITABLE: u64 = 2;
@@ -20,8 +20,9 @@ const WRITABLE: u64 = 2;
 /// equal page tables.
 const USER: u64 = 0x64;
 const LARGE: u64 = 0x80;
-/// A bit that the processor ignores.
+/// Bits that the processor ignores. `HIDDEN` stands in for `PRESENT`.
 const CHECKED: u64 = 0x200;
+const HIDDEN: u64 = 0x400;
 const NO_EXECUTE: u64 = 1 << 63;
 const ADDRESS: u64 = 0x000f_ffff_ffff_f000;
 /// The bits of an entry that points to a table.
@@ -88,33 +89,36 @@ pub struct Mapping {
     pub execute: bool,
     /// It has generated code that was checked, and has been write-protected ever since.
     pub is_checked: bool,
+    /// Whatever its rights, the next access faults: it is a [tripwire](super::tripwires).
+    pub is_hidden: bool,
 }
 
 impl Mapping {
     /// A page without checked code.
     pub fn new(frame: Frame, access: Access, execute: bool) -> Self {
-        Mapping { frame, access, execute, is_checked: false }
+        Mapping { frame, access, execute, is_checked: false, is_hidden: false }
     }
 
     /// The page table entry. If it is not present, the processor ignores its other bits, and they keep the frame.
     fn entry(self) -> u64 {
+        let present = if self.is_hidden { HIDDEN } else { PRESENT };
         let rights = match self.access {
             Access::None => 0,
-            Access::Read => PRESENT,
-            Access::Write => PRESENT | WRITABLE,
+            Access::Read => present,
+            Access::Write => present | WRITABLE,
         };
         let checked = if self.is_checked { CHECKED } else { 0 };
         self.frame.0 | USER | rights | checked | if self.execute { 0 } else { NO_EXECUTE }
     }
 
     fn of(entry: u64) -> Option<Self> {
-        let access = match entry & (PRESENT | WRITABLE) {
+        let access = match entry & (PRESENT | HIDDEN | WRITABLE) {
             0 => Access::None,
-            PRESENT => Access::Read,
+            PRESENT | HIDDEN => Access::Read,
             _ => Access::Write,
         };
-        let (execute, is_checked) = (entry & NO_EXECUTE == 0, entry & CHECKED != 0);
-        (entry != 0).then_some(Mapping { frame: Frame(entry & ADDRESS), access, execute, is_checked })
+        let (execute, is_checked, is_hidden) = (entry & NO_EXECUTE == 0, entry & CHECKED != 0, entry & HIDDEN != 0);
+        (entry != 0).then_some(Mapping { frame: Frame(entry & ADDRESS), access, execute, is_checked, is_hidden })
     }
 
     /// Whether it has a frame for its own contents, and not the one of zeros.
@@ -131,8 +135,8 @@ pub struct PageMap {
     resident: Cell<u64>,
     peak: Cell<u64>,
     tables: Cell<u64>,
-    /// Kept from its first use on.
-    sample: RefCell<Option<Sample>>,
+    /// Kept from their first use on.
+    samples: RefCell<Option<Samples>>,
     /// [`KERNEL_CHANGES`] at its last load.
     loaded_at: Cell<Option<u64>>,
     /// Covers those of its own entries that were replaced or removed since then.
@@ -220,7 +224,7 @@ impl PageMap {
             resident: Cell::new(0),
             peak: Cell::new(0),
             tables: Cell::new(0),
-            sample: RefCell::new(None),
+            samples: RefCell::new(None),
             loaded_at: Cell::new(None),
             changed: Cell::new(None),
         }
@@ -333,26 +337,26 @@ impl PageMap {
         }
         write(slot, new.map_or(0, Mapping::entry));
         super::shown::touches_page(address);
-        if let Some(sample) = &mut *self.sample.borrow_mut() {
-            sample.update(address, new.is_some_and(|new| new.access == Access::Write));
+        if let Some(samples) = &mut *self.samples.borrow_mut() {
+            samples.update(address, new);
         }
     }
 
-    /// The next page of a [`Sample`] of the writable ones.
-    pub fn choose_writable(&self) -> Option<u64> {
+    /// The next page of one of the [`Samples`].
+    pub(super) fn choose(&self, kind: Kind) -> Option<u64> {
         let scan = || {
-            let mut sample = Sample::default();
+            let mut samples = Samples::default();
             for part in PROGRAM {
-                self.each(part, |at, mapping| sample.update(at, mapping.access == Access::Write));
+                self.each(part, |at, mapping| samples.update(at, Some(mapping)));
             }
-            sample
+            samples
         };
-        self.sample.borrow_mut().get_or_insert_with(scan).choose(self.resident.get())
+        self.samples.borrow_mut().get_or_insert_with(scan).choose(kind, self.resident.get())
     }
 
     /// Keeps a page from being chosen until its mapping changes.
-    pub fn exclude_from_sample(&self, page: u64) {
-        self.sample.borrow_mut().iter_mut().for_each(|sample| sample.update(page, false));
+    pub(super) fn exclude_from_sample(&self, kind: Kind, page: u64) {
+        self.samples.borrow_mut().iter_mut().for_each(|samples| samples.exclude(kind, page));
     }
 
     /// Calls `with` for every mapped page in a range of the program, and replaces the mapping with the result. Returns

@@ -11,18 +11,23 @@
 //!
 //! Quicksort trips all pages of a range, and then stays in it. It needs a *trail*: each trip arms the page of the one
 //! before. That makes every sweep slower, so it is done only for a while after a preemption.
+//!
+//! Loops that write little meet none of these. Other tripwires are [`hidden`] for them.
 
 use alloc::vec::Vec;
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use lockstep_runtime::safepoint;
 
-use super::fault::Stale;
+use super::fault::{Intent, Stale};
 use super::frames::PAGE;
 use super::page_map::{Access, Mapping};
-use super::{Area, Code, Memory, sample};
+use super::sample::{self, Kind};
+use super::{Area, Code, Memory};
 use crate::arch::cpu;
 use crate::clock;
+
+pub mod hidden;
 
 /// `vm.tripwires`: 0 arms none.
 pub static ENABLED: AtomicU64 = AtomicU64::new(1);
@@ -111,6 +116,7 @@ pub struct Tripwires {
     quiet_since_ns: Option<u64>,
     /// The oldest comes first. None is armed.
     hot: Vec<Hot>,
+    hidden: hidden::Hidden,
 }
 
 impl Tripwires {
@@ -124,8 +130,9 @@ impl Tripwires {
         self.is_on |= area.protection.execute && area.code == Code::Program;
     }
 
-    /// The machine had to preempt this thread.
-    pub fn note_preemption(&mut self, thread: u32) {
+    /// The machine had to preempt this thread at this address.
+    pub fn note_preemption(&mut self, thread: u32, rip: u64) {
+        self.hidden.note_preemption(rip & !(PAGE - 1));
         (self.is_on, self.period.was_preempted) = (true, true);
         self.needed_until = self.period.number + NEED_PERIODS;
         self.trails_until = self.period.number + TRAIL_PERIODS;
@@ -166,14 +173,18 @@ impl Tripwires {
         }
     }
 
-    fn note_trip(&mut self, page: u64, thread: u32, was_quiet: bool, now_ns: u64) {
-        self.period.trips += 1;
+    /// A tripwire of any kind has tripped.
+    fn note_need(&mut self, was_quiet: bool, now_ns: u64) {
         let is_after_event = core::mem::replace(&mut self.tripped_ns, now_ns) != now_ns;
         if !was_quiet {
             self.quiet_since_ns = None;
         } else if is_after_event && now_ns - *self.quiet_since_ns.get_or_insert(now_ns) >= QUIET_NS {
             self.needed_until = self.period.number + NEED_PERIODS;
         }
+    }
+
+    fn note_trip(&mut self, page: u64, thread: u32, was_quiet: bool) {
+        self.period.trips += 1;
         if let Some(index) = self.period.armed.iter().position(|&armed| armed == page) {
             self.period.armed.swap_remove(index);
             if self.hot.len() == MAX_HOT {
@@ -219,6 +230,11 @@ impl Tripwires {
     }
 }
 
+/// Rewritten code needs none, and stubs must never fault.
+fn may_have_tripwires(area: &Area) -> bool {
+    area.code == Code::Program || !area.protection.execute
+}
+
 /// The kernel returns from a trip, and passes no more safepoints.
 pub fn note_return() {
     RETURNED_AT.store(safepoint::count(), Relaxed);
@@ -235,25 +251,39 @@ impl Memory {
         if !self.tripwires.is_on || ENABLED.load(Relaxed) == 0 || !self.tripwires.is_period_over(clock::coarse_ns()) {
             return;
         }
+        let was_preempted = self.tripwires.period.was_preempted;
         for _ in 0..self.tripwires.begin_period(clock::coarse_ns()) {
-            let Some(page) = self.map.choose_writable() else { break };
+            let Some(page) = self.map.choose(Kind::Writable) else { break };
             self.arm(page);
         }
-        if !self.tripwires.period.armed.is_empty() {
+        // The trips would only add the kernel's writes to the next preemption.
+        let has_hidden = !was_preempted && self.hide_pages();
+        if has_hidden || !self.tripwires.period.armed.is_empty() {
             self.map.flush();
             safepoint();
             self.tripwires.note_flush(clock::coarse_ns());
         }
     }
 
-    /// Handles a thread's write fault in the current address space, if it is a trip. `was_quiet`: see [`is_quiet`].
-    pub fn trip(&mut self, address: u64, thread: u32, was_quiet: bool) -> bool {
+    /// Handles a thread's page fault in the current address space, if it is a trip. `was_quiet`: see [`is_quiet`].
+    pub fn trip(&mut self, address: u64, intent: Intent, thread: u32, was_quiet: bool) -> bool {
         let page = address & !(PAGE - 1);
-        if !self.disarm(page) {
+        let (was_hidden, was_armed) = (self.reveal(page), intent == Intent::Write && self.disarm(page));
+        if !was_hidden && !was_armed {
             return false;
         }
+        self.tripwires.note_need(was_quiet, clock::coarse_ns());
+        if was_armed {
+            self.after_write(page, thread, was_quiet);
+        }
+        self.predict_long_loop(page, intent, was_quiet);
+        true
+    }
+
+    /// An armed page has tripped.
+    fn after_write(&mut self, page: u64, thread: u32, was_quiet: bool) {
         let was_lead = self.tripwires.period.lead.is_some_and(|lead| lead.page == page);
-        self.tripwires.note_trip(page, thread, was_quiet, clock::coarse_ns());
+        self.tripwires.note_trip(page, thread, was_quiet);
         let armed = self.tripwires.period.armed.len();
         if ENABLED.load(Relaxed) != 0 {
             self.arm_after(page, thread, was_quiet);
@@ -265,7 +295,6 @@ impl Memory {
         } else {
             Stale::Rights.flush_in(self, true);
         }
-        true
     }
 
     /// Continues the trail and the chain after the trip of this page.
@@ -277,7 +306,7 @@ impl Memory {
             self.tripwires.period.lead = self.arm(lead.page).then_some(lead);
             for _ in 0..others {
                 let is_new = |other: &u64| *other != page && self.tripwires.hot.iter().all(|hot| hot.page != *other);
-                if let Some(other) = self.map.choose_writable().filter(is_new) {
+                if let Some(other) = self.map.choose(Kind::Writable).filter(is_new) {
                     self.arm(other);
                 }
             }
@@ -290,7 +319,7 @@ impl Memory {
         let is_armed = self.change_data(page, Access::Write, Access::Read);
         match is_armed {
             true => self.tripwires.period.armed.push(page),
-            false => self.map.exclude_from_sample(page),
+            false => self.map.exclude_from_sample(Kind::Writable, page),
         }
         is_armed
     }
@@ -301,12 +330,14 @@ impl Memory {
         self.tripwires.is_on && sample::includes(page) && self.change_data(page, Access::Read, Access::Write)
     }
 
-    /// Changes the access to a page that may be writable. Not to code, which is read-only so that changes are checked.
+    /// Changes the access to a page that may be writable. Not to code that was checked, which is read-only so that
+    /// changes are checked too. The other pages of an executable heap are data.
     fn change_data(&self, page: u64, from: Access, to: Access) -> bool {
-        let Some((start, area)) = self.area_at(page).filter(|(_, area)| !area.protection.execute) else { return false };
+        let Some((start, area)) = self.area_at(page).filter(|(_, area)| may_have_tripwires(area)) else { return false };
         self.map.change(page..page + PAGE, |_, old| {
             let usual = area.mapping(page - start, old.frame);
-            let fits = usual.access == Access::Write && old == Mapping { access: from, ..usual };
+            let fits =
+                usual.access == Access::Write && old == Mapping { access: from, is_hidden: old.is_hidden, ..usual };
             Some(if fits { Mapping { access: to, ..old } } else { old })
         })
     }

@@ -34,7 +34,7 @@ pub fn check(start: u64, bytes: usize, write: bool) -> Answer<()> {
     let mut answer = Ok(());
     while answer.is_ok() && page < start + bytes as u64 {
         memory::shown::touches_page(page);
-        if !memory.borrow().is_present(page, write) {
+        if !memory.borrow().is_accessible(page, write) {
             safepoint();
             let fault = memory.borrow_mut().fault(page, intent);
             if fault == Err(ABSENT) {

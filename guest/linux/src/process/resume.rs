@@ -31,10 +31,16 @@ pub fn leave(registers: &mut Registers) -> bool {
     }
 }
 
-/// Called for a program after a tick, by a safepoint or by the interrupt.
+/// Called for a program after a tick, by a safepoint.
 pub extern "C" fn preempt(registers: &mut Registers) {
+    after_turn(registers, || ());
+}
+
+/// Ends the turn of a program after a tick. Calls `on_next_turn` before the program continues.
+pub fn after_turn(registers: &mut Registers, on_next_turn: impl FnOnce()) {
     thread::current().is_preempted.set(true);
     sched::yield_now();
+    on_next_turn();
     leave(registers);
     returns();
 }

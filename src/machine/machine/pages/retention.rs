@@ -1,4 +1,4 @@
-//! Decides when a digest or a preemption empties the dirty log.
+//! Decides when a digest, a preemption or a hint of the guest empties the dirty log.
 //!
 //! A page that stays in the log is read by every digest. One that leaves it costs a fault at its next write, in each
 //! process that maps it.
@@ -11,8 +11,8 @@ const READS_FOR_A_FAULT: usize = 32;
 /// The least time between two digests that empty the log. If they came faster than the faults of the pages that a guest
 /// keeps writing, it would do little else.
 const EMPTY_EVERY: Duration = Duration::from_millis(500);
-/// A preemption logs the pages that have stayed, so none stay for this long after one. Not for ever: any guest may be
-/// preempted once, when its host is slow.
+/// A preemption logs the pages that have stayed, so for this long after one they stay only if most are written again.
+/// Not for ever: any guest may be preempted once, when its host is slow.
 pub(super) const PREEMPTIONS_EXPECTED: Duration = Duration::from_secs(5);
 /// A preemption with up to so many pages is never deferred.
 const CHEAP_PAGES: usize = 4096;
@@ -24,6 +24,13 @@ const MAX_DEFERRAL: Duration = Duration::from_secs(2);
 const MANY_PAGES: usize = 128;
 /// So many of them show whether a loop writes the same ones again.
 const SAMPLED_PAGES: usize = 32;
+/// A hint is not followed for up to so many pages.
+const FEW_PAGES: usize = 1024;
+/// Most hints are in vain. They may cost one fault in this time, which is about 1 % of it, and so many faults at once.
+const TIME_FOR_A_FAULT: Duration = Duration::from_millis(1);
+const BURST_FAULTS: u32 = 100_000;
+/// Reading the log of so many pages of RAM costs about as much as a fault.
+const LOG_PAGES_FOR_A_FAULT: usize = 128 << 10;
 
 /// What the digests and preemptions of one machine have shown.
 #[derive(Default)]
@@ -31,29 +38,40 @@ pub(super) struct Retention {
     /// The unchanged pages that digests have read since one has emptied the log. `None`: too many.
     read_in_vain: Option<usize>,
     emptied: Option<Instant>,
+    /// The current digest empties the log.
+    empties: bool,
+    /// The last one has left pages in it, of which most were unchanged.
+    is_stale: bool,
     preempted: Option<Instant>,
     deferred: Option<Instant>,
     /// Some pages of the last preemption, and their hashes then.
     sample: Vec<(u32, u64)>,
+    /// They have stayed in the log.
+    keeps: bool,
+    /// When the faults that hints have cost are paid off.
+    hints_paid: Option<Instant>,
+    /// A hint has emptied the log since the last digest.
+    has_followed_hint: bool,
 }
 
 impl Retention {
     /// A digest begins. Returns whether it empties the log.
     pub fn before_digest(&mut self, now: Instant) -> bool {
         let is_within = |then: Option<Instant>, time| then.is_some_and(|then| now < then + time);
-        let has_too_many =
-            self.read_in_vain.is_none() || is_within(self.preempted.max(self.deferred), PREEMPTIONS_EXPECTED);
-        let empties = has_too_many && !is_within(self.emptied, EMPTY_EVERY);
-        if empties {
+        // The faults for pages in use would slow a loop until it misses its tripwires, and is preempted again.
+        let is_in_the_way = self.is_stale && is_within(self.preempted.max(self.deferred), PREEMPTIONS_EXPECTED);
+        self.empties = (self.read_in_vain.is_none() || is_in_the_way) && !is_within(self.emptied, EMPTY_EVERY);
+        if self.empties {
             (self.read_in_vain, self.emptied) = (Some(0), Some(now));
         }
-        empties
+        self.empties
     }
 
     /// It has `read` so many pages, and found so many `changed`.
     pub fn after_digest(&mut self, read: usize, changed: usize) {
         let in_vain = self.read_in_vain.map(|before| before + read.saturating_sub(changed));
         self.read_in_vain = in_vain.filter(|&in_vain| in_vain < changed * READS_FOR_A_FAULT);
+        self.is_stale = !self.empties && 2 * changed < read;
     }
 
     /// A preemption would log so many pages. Returns until when the guest may still reach an execution point by itself.
@@ -81,9 +99,50 @@ impl Retention {
         }
     }
 
-    /// Whether a third of them have changed since. Then they stay in the log, or the loop would do little but fault.
-    pub fn are_rewritten(&self, hash: impl Fn(u32) -> u64) -> bool {
-        3 * self.sample.iter().filter(|&&(page, then)| hash(page) != then).count() > self.sample.len()
+    /// The next preemption begins. Returns whether its pages stay in the log: they do if a third of the last one's have
+    /// changed since, or the loop would do little but fault.
+    pub fn decide_to_keep(&mut self, may_keep: bool, hash: impl Fn(u32) -> u64) -> bool {
+        let changed = self.sample.iter().filter(|&&(page, then)| hash(page) != then);
+        self.keeps = may_keep && 3 * changed.count() > self.sample.len();
+        self.keeps
+    }
+
+    /// The last such decision.
+    pub fn keeps(&self) -> bool {
+        self.keeps
+    }
+
+    /// A guest with so many pages of RAM hints at a long loop. Returns whether the log may be read for it.
+    pub fn affords_hint(&mut self, ram_pages: usize, now: Instant) -> bool {
+        self.hints_paid = self.hints_paid.max(Some(now));
+        let affords = self.hints_paid < Some(now + TIME_FOR_A_FAULT * BURST_FAULTS);
+        if affords {
+            self.charge_hints(ram_pages.div_ceil(LOG_PAGES_FOR_A_FAULT));
+        }
+        affords
+    }
+
+    /// Returns whether the hint empties the log, which has so many pages.
+    pub fn follows_hint(&mut self, pages: usize) -> bool {
+        self.has_followed_hint |= pages > FEW_PAGES;
+        pages > FEW_PAGES
+    }
+
+    /// Hints have cost so many faults.
+    pub fn charge_hints(&mut self, faults: usize) {
+        self.hints_paid = self.hints_paid.map(|paid| paid + TIME_FOR_A_FAULT * faults as u32);
+    }
+
+    /// A preemption logs so many pages. Returns whether that shows hints to be worth their faults, which are then
+    /// forgiven. A loop that writes many may have been preempted only because those faults have slowed it.
+    pub fn forgives_hints(&mut self, pages: usize) -> bool {
+        self.hints_paid.take_if(|_| pages < MANY_PAGES);
+        pages < MANY_PAGES
+    }
+
+    /// Whether a hint has emptied the log since the last call. Its loop may not have begun yet, so the log stays on.
+    pub fn take_followed_hint(&mut self) -> bool {
+        std::mem::take(&mut self.has_followed_hint)
     }
 }
 
@@ -96,6 +155,7 @@ mod tests {
         let (mut retention, now) = (Retention::default(), Instant::now());
         retention.before_digest(now);
         assert!(!retention.before_digest(now + EMPTY_EVERY));
+        retention.after_digest(100, 20);
         assert_eq!(retention.defer_preemption(1000, now), now);
         assert!(retention.defer_preemption(100_000, now) > now + Duration::from_secs(1));
         assert_eq!(retention.defer_preemption(10_000_000, now), now + MAX_DEFERRAL);
@@ -107,8 +167,27 @@ mod tests {
         for (pages, changed, expected) in [(1000, 500, true), (1000, 100, false), (50, 50, false)] {
             let mut retention = Retention::default();
             retention.sample(&Vec::from_iter(0..pages), |_| 0);
-            assert_eq!(retention.are_rewritten(|page| (page < changed).into()), expected);
+            assert_eq!(retention.decide_to_keep(true, |page| (page < changed).into()), expected);
         }
+    }
+
+    #[test]
+    fn hints_in_vain_cost_few_faults_and_a_loop_that_writes_little_forgives_them() {
+        const PAGES: usize = 10_000;
+        let (mut retention, begun) = (Retention::default(), Instant::now());
+        let mut faults = 0;
+        for ms in (0..600_000).step_by(10) {
+            if retention.affords_hint(1 << 18, begun + Duration::from_millis(ms)) && retention.follows_hint(PAGES) {
+                retention.charge_hints(PAGES);
+                faults += PAGES;
+            }
+        }
+        assert!((600_000..=710_000).contains(&faults), "{faults}");
+        let now = begun + Duration::from_secs(600);
+        retention.charge_hints(PAGES);
+        assert!(!retention.forgives_hints(MANY_PAGES) && !retention.affords_hint(1 << 18, now));
+        assert!(retention.forgives_hints(5) && retention.affords_hint(1 << 18, now));
+        assert!(!retention.follows_hint(FEW_PAGES));
     }
 
     /// The times of the digests that empty the log, in ms, if each reads 100 pages.
@@ -134,12 +213,17 @@ mod tests {
 
     #[test]
     fn pages_stay_again_when_the_preemptions_have_ended() {
-        assert_eq!(emptied(1000, 60_000, 100, &[2000, 4000]), [0, 2000, 3000, 4000, 5000, 6000, 7000, 8000]);
+        assert_eq!(emptied(1000, 20_000, 40, &[2000, 4000]), [0, 2000, 4000, 6000, 8000]);
+    }
+
+    #[test]
+    fn pages_in_use_stay_also_after_a_preemption() {
+        assert_eq!(emptied(1000, 60_000, 100, &[2000, 4000]), [0]);
     }
 
     #[test]
     fn frequent_digests_leave_time_for_the_faults() {
-        assert_eq!(emptied(5, 2000, 100, &[0]), [0, 500, 1000, 1500]);
+        assert_eq!(emptied(5, 2000, 40, &[0]), [0, 500, 1000, 1500]);
         assert_eq!(emptied(5, 2000, 1, &[]), [0, 500, 1000, 1500]);
     }
 }

@@ -56,10 +56,21 @@ impl Machine {
         Ok(true)
     }
 
+    /// The guest has given [its hint](lockstep_abi::pv::LONG_LOOP).
+    pub(super) fn before_long_loop<D: Inputs + Outputs>(&mut self, resumes: bool, interface: &D) -> Result<(), Halt> {
+        if !self.may_log_states(interface) {
+            return Ok(());
+        }
+        self.pages.before_long_loop(resumes).map_err(failed("empty the dirty log"))
+    }
+
+    fn may_log_states<D: Inputs + Outputs>(&self, interface: &D) -> bool {
+        self.digest.is_some() && interface.logs_preemptions() && interface.is_live() && self.revision >= Revision::V5
+    }
+
     /// Whether the guest runs to its next execution point in safe mode.
     pub(super) fn begin_in_safe_mode<D: Inputs + Outputs>(&mut self, interface: &D) -> Result<bool, Halt> {
-        let is_replayed = self.digest.is_some() && interface.logs_preemptions();
-        let is_possible = is_replayed && interface.is_live() && self.revision >= Revision::V5;
+        let is_possible = self.may_log_states(interface);
         let traps = self.vcpu.description().host & host::SOFTWARE == 0 && !processors::is_software();
         // An instruction that has read from a device makes its other accesses in the replay too.
         let is_safe = self.safe_mode.decide(self.devices.streams, is_possible, traps)

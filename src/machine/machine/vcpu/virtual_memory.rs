@@ -17,6 +17,12 @@ impl Vcpu {
         self.read_pages(address, bytes, |at| self.physical(at))
     }
 
+    /// The same, also from pages that the kernel of Linux programs has hidden as tripwires.
+    pub(in crate::machine) fn read_also_hidden(&self, address: u64, bytes: &mut [u8]) -> usize {
+        let hidden = |at| self.program_physical_in(self.processor.sregs().ok()?.cr3, at);
+        self.read_pages(address, bytes, |at| self.physical(at).or_else(|| hidden(at)))
+    }
+
     /// The same with another translation to guest-physical addresses.
     pub(in crate::machine) fn read_pages(
         &self,
