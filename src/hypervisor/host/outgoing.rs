@@ -240,7 +240,7 @@ impl Outgoing {
     }
 
     /// Channel thread: sets whether the next entry wakes it, urgent or not, because it looks for entries only at its
-    /// heartbeats. Those of a [brief waking](Waking) wait for that.
+    /// heartbeats. Those of a brief waking wait for that.
     pub fn set_resting(&self, resting: bool) {
         self.state().resting = resting;
     }
