@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-use crate::tls::{self, Handshake, TlsStream};
+use crate::tls::{self, Duplex, Handshake, TlsStream};
 use crate::{Role, Service, Stranger};
 
 /// A connection: plain text on this host, and TLS to others.
@@ -141,10 +141,6 @@ impl State {
         }
     }
 }
-
-pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
 impl AsyncRead for Stream {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {

@@ -30,7 +30,6 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use self::wire::Wire;
 use crate::pacing::Pacer;
 use crate::roster::{self, Roster};
-use crate::stream::Duplex;
 use crate::{Flaw, Role, Service, Stream, TrustError};
 
 /// rustls asks the socket for 4 KiB at a time. This buffer makes that fewer system calls.
@@ -152,7 +151,8 @@ impl Identity {
         let parsed = ParsedCertificate::try_from(&own)?;
         let roles = Role::ALL.into_iter().filter(|role| verify_server_name(&parsed, &server_name(*role)).is_ok());
         let mut near_client = client.clone();
-        near_client.alpn_protocols.push(within_host::PROTOCOL.into());
+        // etcd refuses a client none of whose protocols it knows.
+        near_client.alpn_protocols = vec![within_host::PROTOCOL.into(), b"http/1.1".into()];
         let [client, near_client] = [client, near_client].map(|config| Arc::new(config).into());
         Ok(Identity { client, near_client, servers, roles: roles.collect(), member: None })
     }
@@ -321,6 +321,10 @@ pub fn is_time_to_report() -> bool {
     }
     is_time
 }
+
+pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
 /// A client whose certificate is not checked yet.
 pub struct Handshake(Pin<Box<dyn Future<Output = io::Result<TlsStream>> + Send + Sync>>);
