@@ -26,6 +26,7 @@ mod tls;
 #[cfg(feature = "tls")]
 mod tls;
 
+mod duplex;
 mod key_file;
 mod keys;
 mod local;

@@ -8,7 +8,8 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-use crate::tls::{self, Duplex, Handshake, TlsStream};
+use crate::duplex::Duplex;
+use crate::tls::{self, Handshake, TlsStream};
 use crate::{Role, Service, Stranger};
 
 /// A connection: plain text on this host, and TLS to others.

@@ -28,6 +28,7 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use self::wire::Wire;
+use crate::duplex::Duplex;
 use crate::pacing::Pacer;
 use crate::roster::{self, Roster};
 use crate::{Flaw, Role, Service, Stream, TrustError};
@@ -321,10 +322,6 @@ pub fn is_time_to_report() -> bool {
     }
     is_time
 }
-
-pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
 /// A client whose certificate is not checked yet.
 pub struct Handshake(Pin<Box<dyn Future<Output = io::Result<TlsStream>> + Send + Sync>>);
