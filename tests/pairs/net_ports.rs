@@ -355,3 +355,40 @@ fn a_cluster_opens_ports_on_every_host_and_moves_a_routed_address() {
     crowd.finish().is_linearizable();
     assert!(!calls().contains("c db"), "{}", calls());
 }
+
+/// Linux ends a read at urgent data, such as FTP's `ABOR` has, although more has arrived.
+#[test]
+fn what_follows_urgent_data_reaches_the_guest() {
+    use nix::sys::socket::{MsgFlags, send};
+    use std::os::fd::AsRawFd;
+
+    const ECHO: &str = "#include <netinet/in.h>\n#include <unistd.h>
+        int main() {
+            struct sockaddr_in address = {AF_INET, htons(7000)};
+            int server = socket(AF_INET, SOCK_STREAM, 0);
+            if (bind(server, (void *)&address, sizeof address) || listen(server, 1)) return 1;
+            write(2, \"ready\\n\", 6);
+            char byte;
+            for (int client = accept(server, 0, 0); read(client, &byte, 1) == 1;) write(client, &byte, 1);
+        }";
+    support::offline::go_offline();
+    let files = tempfile::tempdir().unwrap();
+    let image = support::linux::compiled_image(files.path(), ECHO);
+    let command = process::lockstep(words(&format!("run --net user -p 7000:7000 --root {image} -- /program")));
+    let vm = Process::start("guest", command, None).unwrap();
+    vm.hears("that it listens", |line| (line.trim() == "ready").then_some(())).unwrap();
+    let (mut stream, mut echo) = (connect("127.0.0.1:7000".parse().unwrap()), [0; 2]);
+    stream.set_nodelay(true).unwrap();
+    stream.write_all(b"..").and_then(|()| stream.read_exact(&mut echo)).unwrap();
+
+    // All three arrive before the relay reads.
+    nix::sys::signal::kill(vm.pid(), Signal::SIGSTOP).unwrap();
+    let state = format!("/proc/{}/status", vm.pid());
+    eventually("it has stopped", || std::fs::read_to_string(&state).unwrap().contains("(stopped)").then_some(()));
+    for (byte, flags) in [(b"a", MsgFlags::empty()), (b"!", MsgFlags::MSG_OOB), (b"b", MsgFlags::empty())] {
+        send(stream.as_raw_fd(), byte, flags).unwrap();
+    }
+    nix::sys::signal::kill(vm.pid(), Signal::SIGCONT).unwrap();
+    stream.read_exact(&mut echo).unwrap();
+    assert_eq!(&echo, b"ab");
+}

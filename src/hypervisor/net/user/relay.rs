@@ -11,7 +11,7 @@ use std::time::Duration;
 use lockstep_inet::{Error, Id, Stack};
 use nix::libc::linger;
 use nix::sys::resource::{Resource, getrlimit};
-use nix::sys::socket::{MsgFlags, Shutdown, recv, setsockopt, shutdown, sockopt};
+use nix::sys::socket::{Shutdown, setsockopt, shutdown, sockopt};
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
@@ -91,19 +91,6 @@ fn room(stack: &Stack, id: Id) -> usize {
     free.filter(|_| used < limit).unwrap_or(0).max(LEAST)
 }
 
-/// Like `try_read`, but after a short read it does not try again before the next data.
-fn read(stream: &TcpStream, buffer: &mut [u8]) -> std::io::Result<usize> {
-    let mut short = None;
-    let read = stream.try_io(Interest::READABLE, || match recv(stream.as_raw_fd(), buffer, MsgFlags::empty())? {
-        count if count == 0 || count == buffer.len() => Ok(count),
-        count => {
-            short = Some(count);
-            Err(ErrorKind::WouldBlock.into())
-        }
-    });
-    short.map_or(read, Ok)
-}
-
 async fn to_guest(socket: &Socket, stream: &TcpStream) -> Result<(), Broken> {
     // What was read and did not fit after all.
     let mut rest = Vec::new();
@@ -122,7 +109,7 @@ async fn to_guest(socket: &Socket, stream: &TcpStream) -> Result<(), Broken> {
                 let bytes = if earlier.is_empty() {
                     ready!(stream.poll_read_ready(context)).map_err(|_| Broken::Host)?;
                     let most = room(stack, id).min(scratch.len());
-                    match read(stream, &mut scratch[..most]) {
+                    match stream.try_read(&mut scratch[..most]) {
                         Ok(0) => return Poll::Ready(stack.shutdown(id, false, true).map_err(|_| Broken::Guest)),
                         Ok(count) => &scratch[..count],
                         Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
