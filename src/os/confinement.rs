@@ -181,6 +181,7 @@ const GENERAL: &[Sysno] = &[
     Sysno::landlock_restrict_self,
     Sysno::listen,
     Sysno::membarrier,
+    Sysno::memfd_create,
     Sysno::mkdir,
     Sysno::mkdirat,
     Sysno::pipe2,

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use lockstep_transport::accept::with_write_timeout;
+use lockstep_transport::deferral::Deferral;
 use lockstep_transport::features::Features;
 use lockstep_transport::{Service, Stream};
 use serde::Serialize;
@@ -51,6 +52,7 @@ pub struct NodeConnection<T> {
     task: AbortHandle,
     is_local: Arc<AtomicBool>,
     progress: Progress,
+    deferral: Deferral,
 }
 
 impl<T> Drop for NodeConnection<T> {
@@ -92,11 +94,15 @@ impl<T: Serialize + Send + Sync + 'static> NodeConnection<T> {
         let (queue, mut waiting) = mpsc::unbounded_channel();
         let (is_local, progress) = (Arc::new(AtomicBool::new(false)), Progress::default());
         let (found_local, own_progress) = (is_local.clone(), progress.clone());
+        let deferral = Deferral::default();
+        let own_deferral = deferral.clone();
         let keep = async move {
             for attempt in 1.. {
                 let failed = match connect(address()).await {
                     Ok(mut stream) => {
                         found_local.store(target.is_none() && stream.is_within_host(), Relaxed);
+                        own_deferral.stop();
+                        stream.defer_answers(&own_deferral);
                         talk(stream, &own_progress, (caller(attempt), target), &mut waiting, &received, overtake).await
                     }
                     Err(error) => Err(error.into()),
@@ -108,7 +114,12 @@ impl<T: Serialize + Send + Sync + 'static> NodeConnection<T> {
                 sleep(PAUSE).await;
             }
         };
-        NodeConnection { queue, task: tokio::spawn(keep).abort_handle(), is_local, progress }
+        NodeConnection { queue, task: tokio::spawn(keep).abort_handle(), is_local, progress, deferral }
+    }
+
+    /// Decides when its answers are read.
+    pub(crate) fn deferral(&self) -> &Deferral {
+        &self.deferral
     }
 
     /// Whether the node was found on this host.

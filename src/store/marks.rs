@@ -4,7 +4,7 @@
 //! They are one small value beside the catalogue, whose every change all processes would read. A log's mark has the
 //! generation in place of the epoch, and the number after its last durable entry.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use lockstep_arbiter::SharedValue;
@@ -14,7 +14,7 @@ use crate::catalogue::{ATTEMPTS, CatalogueError, Known};
 use crate::chain::storage::Version;
 
 /// A mark that has risen in so many seconds is written. Its own flushes then cost far more than this write.
-const BUSY_SECONDS: u32 = 5;
+const BUSY_SECONDS: usize = 5;
 /// Any other one is written after this time, ns.
 const MAX_DELAY_NS: u64 = 60_000_000_000;
 
@@ -25,10 +25,8 @@ pub type Marks = BTreeMap<u64, Version>;
 #[derive(Clone, Debug, Default)]
 pub struct Batching {
     written: Marks,
-    /// The newer ones, each with how often it has risen.
-    waiting: BTreeMap<u64, (Version, u32)>,
-    /// When the first of them rose, ns.
-    waiting_since: Option<u64>,
+    /// The newer ones, oldest first, each with the time at which it was reached, ns.
+    waiting: BTreeMap<u64, VecDeque<(Version, u64)>>,
 }
 
 impl Batching {
@@ -38,20 +36,41 @@ impl Batching {
         self.written.retain(|number, _| present.contains_key(number));
         for (number, mark) in present {
             if *mark > self.written.get(number).copied().unwrap_or_default() {
-                let (known, rises) = self.waiting.entry(*number).or_default();
-                (*known, *rises) = (*mark, *rises + u32::from(mark > known));
-                self.waiting_since.get_or_insert(now);
+                let rises = self.waiting.entry(*number).or_default();
+                if rises.back().is_none_or(|(newest, _)| mark > newest) {
+                    rises.truncate(BUSY_SECONDS - 1);
+                    rises.push_back((*mark, now));
+                }
             }
         }
-        let is_due =
-            now >= self.waiting_since? + MAX_DELAY_NS || self.waiting.values().any(|(_, rises)| *rises >= BUSY_SECONDS);
-        is_due.then(|| self.waiting.iter().map(|(number, (mark, _))| (*number, *mark)).collect())
+        self.due(now)
+    }
+
+    /// The marks to write now.
+    pub(crate) fn due(&self, now: u64) -> Option<Marks> {
+        let is_due = |rises: &VecDeque<(Version, u64)>| {
+            rises.len() >= BUSY_SECONDS || rises.front().is_some_and(|(_, since)| now >= since + MAX_DELAY_NS)
+        };
+        self.waiting.values().any(is_due).then(|| self.newest())
+    }
+
+    fn newest(&self) -> Marks {
+        self.waiting.iter().filter_map(|(number, rises)| Some((*number, rises.back()?.0))).collect()
+    }
+
+    /// The arbiter has these marks, which another node may have written.
+    pub(crate) fn on_held(&mut self, held: &Marks) {
+        self.waiting.retain(|number, rises| {
+            while let Some((mark, _)) = rises.pop_front_if(|(mark, _)| Some(&*mark) <= held.get(number)) {
+                self.written.insert(*number, mark);
+            }
+            !rises.is_empty()
+        });
     }
 
     /// The arbiter has the marks that were returned last.
     pub fn on_written(&mut self) {
-        self.written.extend(std::mem::take(&mut self.waiting).into_iter().map(|(number, (mark, _))| (number, mark)));
-        self.waiting_since = None;
+        self.on_held(&self.newest());
     }
 }
 
@@ -74,9 +93,13 @@ impl Known {
     /// Reads the mark of a volume or log. [`Version::ZERO`]: it has none.
     #[doc(hidden)]
     pub async fn mark(&self, number: u64) -> Result<Version, CatalogueError> {
-        let Some(value) = self.marks() else { return Ok(Version::ZERO) };
-        let (_, marks) = spawn_blocking(move || read(&*value)).await.expect("reading does not panic")?;
-        Ok(marks.get(&number).copied().unwrap_or_default())
+        Ok(self.held_marks().await?.get(&number).copied().unwrap_or_default())
+    }
+
+    /// Reads all marks.
+    pub(crate) async fn held_marks(&self) -> Result<Marks, CatalogueError> {
+        let Some(value) = self.marks() else { return Ok(Marks::new()) };
+        Ok(spawn_blocking(move || read(&*value)).await.expect("reading does not panic")?.1)
     }
 
     /// Raises marks, and removes those of deleted volumes and logs.
@@ -120,5 +143,16 @@ mod tests {
     #[test]
     fn a_busy_mark_is_written_every_five_seconds_a_quiet_one_after_a_minute_and_an_idle_one_never() {
         assert_eq!([writes(1), writes(40), writes(1000)], [vec![4, 9, 14], vec![60, 140], vec![60]]);
+    }
+
+    #[test]
+    fn what_another_node_has_written_is_not_written_again_and_what_it_has_missed_waits_no_longer() {
+        let (mut batching, second) = (Batching::default(), 1_000_000_000);
+        let marks = |number| Marks::from([(7, Version { epoch: 1, number })]);
+        assert_eq!(batching.on_second(0, &marks(1)), None);
+        assert_eq!(batching.on_second(59 * second, &marks(2)), None);
+        assert_eq!(batching.on_second(60 * second, &marks(2)), Some(marks(2)));
+        batching.on_held(&marks(1));
+        assert_eq!([118, 119].map(|at| batching.on_second(at * second, &marks(2))), [None, Some(marks(2))]);
     }
 }

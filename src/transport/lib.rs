@@ -12,6 +12,9 @@
 pub mod accept;
 #[cfg(feature = "tls")]
 pub mod authority;
+#[doc(hidden)]
+#[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "only encrypted streams defer answers"))]
+pub mod deferral;
 #[cfg(feature = "tls")]
 pub mod enrolment;
 #[doc(hidden)]

@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 
 use tokio::net::TcpStream;
 
+use crate::deferral::Deferral;
 use crate::{Role, Service, Stream};
 
 pub type TlsStream = TcpStream;
@@ -13,6 +14,12 @@ pub type TlsStream = TcpStream;
 pub fn socket(connection: &mut TlsStream) -> &mut TcpStream {
     connection
 }
+
+pub fn is_direct(_: &TlsStream) -> bool {
+    false
+}
+
+pub fn defer(_: &mut TlsStream, _: Deferral) {}
 
 pub fn peer_has(_: &TlsStream, _: Role) -> bool {
     false

@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
+use crate::deferral::Deferral;
 use crate::duplex::Duplex;
 use crate::tls::{self, Handshake, TlsStream};
 use crate::{Role, Service, Stranger};
@@ -91,6 +92,20 @@ impl Stream {
         let State::Tls(stream) = &mut self.0 else { return false };
         let socket = tls::socket(stream);
         matches!((socket.local_addr(), socket.peer_addr()), (Ok(own), Ok(peer)) if own.ip() == peer.ip())
+    }
+
+    /// Whether the peer has shown its certificate, and is certainly a process of this host and not behind a relay.
+    #[doc(hidden)]
+    pub fn is_peer_on_this_host(&self) -> bool {
+        matches!(&self.0, State::Tls(stream) if tls::is_direct(stream))
+    }
+
+    /// Lets `deferral` decide when answers wake the reader, if the connection has checked certificates by now.
+    #[doc(hidden)]
+    pub fn defer_answers(&mut self, deferral: &Deferral) {
+        if let State::Tls(stream) = &mut self.0 {
+            tls::defer(stream, deferral.clone());
+        }
     }
 
     /// Whether the peer has shown a certificate without this role. A peer in plain text shows none.

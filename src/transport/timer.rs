@@ -12,6 +12,9 @@ use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFl
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
+/// To move a timer costs less than to let it expire in vain.
+const ABOUT_TO_EXPIRE_NS: u64 = 700_000;
+
 /// Nanoseconds since the host booted, including suspended time.
 fn now_ns() -> u64 {
     let now = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).expect("Linux has this clock");
@@ -44,10 +47,20 @@ impl Timer {
         self.set_to_ns = None;
     }
 
-    /// The same, but it may return sooner. So a deadline that each message moves away costs no system call.
+    /// The same, but it may return sooner. So a deadline that each message moves away rarely costs a system call.
     #[doc(hidden)]
     pub async fn by(&mut self, at_ns: u64) {
-        self.until(self.set_to_ns.map_or(at_ns, |set_to_ns| set_to_ns.min(at_ns))).await;
+        let is_far = |set_to_ns: &u64| *set_to_ns > now_ns() + ABOUT_TO_EXPIRE_NS;
+        self.until(self.set_to_ns.filter(is_far).map_or(at_ns, |set_to_ns| set_to_ns.min(at_ns))).await;
+    }
+
+    /// Keeps the timer of a cancelled wait from waking its thread.
+    #[doc(hidden)]
+    pub fn stop(&mut self) {
+        if let (Some(descriptor), Some(_)) = (&self.descriptor, self.set_to_ns.take()) {
+            // At worst it expires in vain.
+            let _ = descriptor.get_ref().0.unset();
+        }
     }
 
     async fn wait(&mut self, at_ns: u64) -> io::Result<()> {

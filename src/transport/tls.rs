@@ -28,6 +28,7 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use self::wire::Wire;
+use crate::deferral::{self, Deferral};
 use crate::duplex::Duplex;
 use crate::pacing::Pacer;
 use crate::roster::{self, Roster};
@@ -58,7 +59,10 @@ fn buffered(socket: TcpStream, service: Service) -> Socket {
         Service::Channel | Service::Storage | Service::Nbd => READ_BYTES,
         Service::Control | Service::ArbiterPeers | Service::ArbiterClients => FEW_BYTES,
     };
-    BufReader::with_capacity(bytes, Wire { socket, has_short_packets: service == Service::ArbiterPeers })
+    BufReader::with_capacity(
+        bytes,
+        Wire { socket, has_short_packets: service == Service::ArbiterPeers, deferred: None },
+    )
 }
 
 /// The keys of a process.
@@ -348,6 +352,15 @@ pub struct TlsStream {
 /// The socket of a connection.
 pub fn socket(connection: &mut TlsStream) -> &mut TcpStream {
     &mut connection.stream.get_mut().0.get_mut().socket
+}
+
+/// Whether both ends have found that no relay is between them.
+pub fn is_direct(connection: &TlsStream) -> bool {
+    connection.is_plain
+}
+
+pub fn defer(connection: &mut TlsStream, deferral: Deferral) {
+    connection.stream.get_mut().0.get_mut().deferred = Some(deferral::Reader::new(deferral));
 }
 
 /// Whether the certificate of a connection's peer has this role.

@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use crate::local_system::report::{DiskFault, DiskProbe};
 use crate::scheduling::sick_disk::Sickness;
 
-/// Time between two probes.
-const PAUSE: Duration = Duration::from_secs(2);
+/// Time between two probes. It is that of an idle storage node, so both share a commit of the file system's journal.
+const PAUSE: Duration = Duration::from_secs(4);
 
 /// A task that probes the disk now and then, until this is dropped.
 pub(super) struct Disk(watch::Receiver<Option<Sickness>>);

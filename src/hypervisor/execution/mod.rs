@@ -15,6 +15,7 @@ use lockstep_machine::machine::blocks::{Completion, Completions, Operation, Outc
 use lockstep_machine::machine::interface::{ConsoleInput, EndReason, Health, Stream};
 use lockstep_machine::machine::packets::{Offloads, Packets};
 use lockstep_machine::machine::system_calls::CallNames;
+use lockstep_machine::os::host_events::HostEvents;
 
 use crate::status::space::GuestMemory;
 
@@ -77,6 +78,11 @@ pub trait Network: Send + Sync {
     /// See [`Console::wait_for_disk`].
     #[doc(hidden)]
     fn wait_for_disk(&self, _disk: &dyn Disk) {}
+    /// [`HostEvents::wait`] for a guest that has room for packets. It may return without an event.
+    #[doc(hidden)]
+    fn wait(&self, events: &HostEvents, input_room: bool) {
+        events.wait(input_room, true);
+    }
 }
 
 /// The network of a machine without a card, or of a replay that drops sent packets.

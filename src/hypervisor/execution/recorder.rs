@@ -361,7 +361,10 @@ impl<L: Log> Recorder<L> {
                 return Ok(None);
             }
             self.log.idle();
-            self.events.wait(has_input_room, ready.packet_room > 0);
+            match ready.packet_room {
+                0 => self.events.wait(has_input_room, false),
+                _ => self.backends.network.wait(&self.events, has_input_room),
+            }
         }
     }
 

@@ -64,11 +64,12 @@ impl HostBackends {
             let (wake, remind) = (events.clone(), events.clone());
             let outgoing = outgoing.cloned();
             let wake = move || {
-                if let Some(outgoing) = &outgoing {
-                    outgoing.end_rest();
-                }
                 // It is no use to stop a guest for an answer that would wait. The next horizon reminds it.
-                wake.packets_wait() || outgoing.as_ref().is_some_and(|outgoing| outgoing.delays_outputs())
+                wake.packets_wait()
+                    || outgoing.as_ref().is_some_and(|outgoing| {
+                        outgoing.end_rest();
+                        outgoing.delays_outputs()
+                    })
             };
             port.set_waker(Box::new(wake), Box::new(move || remind.remind_of_packets()));
         }

@@ -15,6 +15,7 @@ use lockstep_machine::log::frame::{self, Frame, FrameError, FrameKind};
 use lockstep_replication::message::{Envelope, Head, Kind, MessageError};
 use lockstep_transport::Stream;
 use lockstep_transport::accept::Acceptor;
+use lockstep_transport::deferral::Deferral;
 use lockstep_transport::features::Features;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 
@@ -69,6 +70,8 @@ pub struct Connection {
     pub(super) peer_terms: Option<Terms>,
     /// What this host announces.
     pub(super) terms: Terms,
+    /// Decides when a primary reads the acknowledgements.
+    pub(super) deferral: Deferral,
 }
 
 /// An event on a connection.
@@ -117,7 +120,9 @@ impl Connection {
         Self::with_terms(stream, Terms::default())
     }
 
-    pub(super) fn with_terms(stream: Stream, terms: Terms) -> Self {
+    pub(super) fn with_terms(mut stream: Stream, terms: Terms) -> Self {
+        let deferral = Deferral::default();
+        stream.defer_answers(&deferral);
         Connection {
             stream,
             inbox: Vec::new(),
@@ -131,6 +136,7 @@ impl Connection {
             features: None,
             peer_terms: None,
             terms,
+            deferral,
         }
     }
 
@@ -140,7 +146,11 @@ impl Connection {
         loop {
             let arrived = &connection.inbox[connection.used..connection.filled];
             match frame::parse(arrived)? {
-                Some((frame, _)) if frame.kind == FrameKind::Hello => return connection.exchange_features().await,
+                Some((frame, _)) if frame.kind == FrameKind::Hello => {
+                    // Only now are the certificates checked.
+                    connection.stream.defer_answers(&connection.deferral);
+                    return connection.exchange_features().await;
+                }
                 Some((frame, _)) => return Err(ChannelError::Kind(frame.kind)),
                 None if arrived.len() > MAX_HELLO_BYTES => return Err(ChannelError::Closed),
                 None => drop(connection.arrived().await?),

@@ -68,11 +68,12 @@ struct State {
     schedule: Option<Arc<Schedule>>,
 }
 
-/// Tells the brief work of an idle guest on its timers, for which the backup can wait until the next heartbeat.
+/// Tells the brief work of an idle guest on timers or packets, for which the backup can wait until the next output or
+/// heartbeat.
 #[derive(Clone, Copy, Default)]
 enum Waking {
     Waits,
-    /// It has logged only the time since it was woken.
+    /// It has logged only these since it was woken.
     Since(Instant),
     #[default]
     Works,
@@ -81,11 +82,13 @@ enum Waking {
 impl Waking {
     /// Returns whether the work is still brief with this entry.
     fn add(&mut self, body: &Body) -> bool {
-        let is_time =
-            matches!(body, Body::Tick | Body::Clock(_) | Body::WallClock(_) | Body::Answer(_) | Body::Digest(_));
+        let is_light = matches!(
+            body,
+            Body::Tick | Body::Clock(_) | Body::WallClock(_) | Body::Answer(_) | Body::Digest(_) | Body::Packets(_)
+        );
         *self = match *self {
-            Waking::Waits if is_time => Waking::Since(Instant::now()),
-            Waking::Since(woken) if is_time && woken.elapsed() < HORIZON_EVERY => Waking::Since(woken),
+            Waking::Waits if is_light => Waking::Since(Instant::now()),
+            Waking::Since(woken) if is_light && woken.elapsed() < HORIZON_EVERY => Waking::Since(woken),
             Waking::Waits | Waking::Since(_) | Waking::Works => Waking::Works,
         };
         matches!(self, Waking::Since(_))
@@ -245,7 +248,7 @@ impl Outgoing {
         self.state().resting = resting;
     }
 
-    /// Channel thread: ends its rest, because it wakes the guest now and entries will follow. They need not wake it.
+    /// Channel thread: ends its rest, because the guest runs and entries will follow. They need not wake it.
     pub fn end_rest(&self) {
         if std::mem::take(&mut self.state().resting) {
             self.rest_ends.notify_one();

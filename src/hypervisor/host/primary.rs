@@ -1,5 +1,6 @@
 //! The driver of a primary: it runs the guest, sends its log, and transfers its state to a new backup.
 
+mod acknowledgements;
 mod checkpoints;
 mod coordination;
 mod divergence;
@@ -60,6 +61,8 @@ pub(super) struct PrimaryRole {
     switch: Option<Reply>,
     /// The number after the last awaited entry that was sent.
     awaited_end: u64,
+    /// The same for those that are durable.
+    durable_end: u64,
     /// Makes the snapshots for the machine log.
     snapshots: Option<SnapshotThread>,
     /// The guest waits, because the machine log is short of room.
@@ -82,6 +85,7 @@ impl PrimaryRole {
             last_report: None,
             switch: None,
             awaited_end: 0,
+            durable_end: 0,
             snapshots: None,
             is_slowed: false,
             divergences: Divergences::default(),
@@ -385,6 +389,7 @@ impl RoleDriver for Driver<'_> {
                 if let Some(reply) = self.role.switch.take() {
                     reply.accept("the other host runs the machine now".into());
                 }
+                self.read_acknowledgements_at_once();
                 self.host.control.set_live(false);
                 if let Some(log) = &mut self.host.machine_log {
                     log.release();
@@ -422,6 +427,7 @@ impl RoleDriver for Driver<'_> {
         }
         self.coordinate()?;
         self.gather();
+        self.defer_acknowledgements();
         self.offer_relay();
         // Report which outputs have left through the network. The console does not matter: its clients count bytes, and
         // get missing output from the other host.

@@ -11,7 +11,7 @@
 //!
 //! There are two locks. `state` is shared with the vCPU thread, so no system call is made while it is held. `wire`
 //! guards the link. It is held while packets are sent or received and while the gate changes. The vCPU thread takes it
-//! only when the guest's driver starts, to set the link's offloads. `wire` is locked before `state`. The
+//! only to set the link's offloads, and for the packets that have woken it. `wire` is locked before `state`. The
 //! [switch](super::user) takes its own lock last.
 
 use std::path::Path;
@@ -22,6 +22,7 @@ use std::time::Duration;
 use lockstep_machine::machine::packets::{Offloads, Packets};
 use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_machine::os::host_events::HostEvents;
 use lockstep_replication::output_gate::{Gated, HeldOutputs, OutputGate, Protection};
 use tokio::sync::Notify;
 
@@ -35,6 +36,7 @@ use super::replayed::Replayed;
 use super::spec::Backend;
 use super::tap::TapError;
 use super::user::docker;
+use super::user::inlet::Inlets;
 use super::user::publish::Listener;
 use super::user::router::Directory;
 use super::user::service::Service;
@@ -138,6 +140,7 @@ pub struct Port {
     /// Notified when there is more room for received packets.
     room: Notify,
     pub(super) switch: Switch,
+    pub(super) inlets: Inlets,
     pub(super) service: Service,
     pub(super) lan: OnceLock<Arc<Lan>>,
 }
@@ -158,6 +161,7 @@ impl Port {
             to_remind: Notify::new(),
             room: Notify::new(),
             switch: Switch::new(*backend == Backend::User),
+            inlets: Inlets::default(),
             service: Service::default(),
             lan: OnceLock::new(),
         }))
@@ -440,6 +444,11 @@ impl Port {
         }
     }
 
+    /// Adds packets for a guest that is about to look for them.
+    pub(super) fn add_awaited(&self, mut packets: Packets) {
+        Wire::queue(self, &mut packets, &self.wire().capture);
+    }
+
     /// The live host has sent the packets of entries below `below`. A backup need not repeat them after a take-over.
     pub fn left(&self, below: u64) {
         self.state().replayed.left(below);
@@ -500,6 +509,10 @@ impl Network for Port {
         if at_once {
             self.changed.notify_one();
         }
+    }
+
+    fn wait(&self, events: &HostEvents, input_room: bool) {
+        self.inlets.wait(events, input_room);
     }
 
     /// This sends nothing, so it needs no lock of the wire.

@@ -248,6 +248,11 @@ impl Wire {
 
     /// Queues `packets` for the guest, which leaves them empty. Returns whether the guest must be reminded later.
     pub fn deliver(port: &Port, packets: &mut Packets, capture: &Option<Capture>) -> bool {
+        Self::queue(port, packets, capture) && !port.wake()
+    }
+
+    /// The same, but it tells nobody. Returns whether they are for the guest on this host.
+    pub fn queue(port: &Port, packets: &mut Packets, capture: &Option<Capture>) -> bool {
         let mut state = port.state();
         if state.forwards && !packets.is_empty() {
             state.received.append(packets, |_| ());
@@ -265,8 +270,7 @@ impl Wire {
         };
         let dropped = state.received.append(packets, see);
         state.rx_dropped += dropped as u64;
-        drop(state);
-        !port.wake()
+        true
     }
 
     /// Sends packets that may leave, for one turn. Returns whether there are more.

@@ -87,6 +87,17 @@ pub struct Captured {
 /// state.
 pub type Capture = Box<dyn FnOnce(Captured) + Send>;
 
+/// A way to sleep from which another process can wake the vCPU thread too.
+#[doc(hidden)]
+pub trait Doorbell: Send + Sync {
+    /// Rings count from now on.
+    fn arm(&self);
+    /// Sleeps until a ring, unless there was one since [`arm`](Self::arm). It may return sooner.
+    fn sleep(&self);
+    /// Ends that sleep.
+    fn ring(&self);
+}
+
 #[derive(Default)]
 struct State {
     due: Due,
@@ -95,6 +106,8 @@ struct State {
     period_ns: u64,
     /// The vCPU thread sleeps until an event is due.
     idle: bool,
+    /// Where it sleeps, if not at `woken`.
+    doorbell: Option<Arc<dyn Doorbell>>,
     ticks: timer::Ticks,
     ended: bool,
     /// An end that was requested, and may not be among the events yet.
@@ -221,7 +234,7 @@ impl HostEvents {
     fn raise(&self, what: impl FnOnce(&mut State)) {
         let mut state = self.state();
         what(&mut state);
-        let idle = state.idle;
+        let (idle, doorbell) = (state.idle, state.doorbell.clone());
         // Without a timer, its thread does not wake by itself.
         if state.delay == Delay::None && state.period_ns == 0 && !idle {
             self.reprogram(&mut state);
@@ -232,8 +245,25 @@ impl HostEvents {
         drop(state);
         self.anything.store(true, SeqCst);
         self.safepoints.ring();
-        if idle {
-            self.woken.notify_all();
+        self.end_sleep(idle, doorbell);
+    }
+
+    /// Sets a flag for which a running guest is not stopped. Returns whether the guest waits.
+    fn raise_for_next_exit(&self, what: impl FnOnce(&mut Due)) -> bool {
+        let mut state = self.state();
+        what(&mut state.due);
+        let (idle, doorbell) = (state.idle, state.doorbell.clone());
+        drop(state);
+        self.anything.store(true, SeqCst);
+        self.end_sleep(idle, doorbell);
+        idle
+    }
+
+    fn end_sleep(&self, idle: bool, doorbell: Option<Arc<dyn Doorbell>>) {
+        match doorbell {
+            Some(doorbell) => doorbell.ring(),
+            None if idle => self.woken.notify_all(),
+            None => {}
         }
     }
 
@@ -251,15 +281,7 @@ impl HostEvents {
     /// stopped for them. False: the guest runs, and the caller must call [`remind_of_packets`](Self::remind_of_packets)
     /// later in case it makes no exit.
     pub fn packets_wait(&self) -> bool {
-        let mut state = self.state();
-        state.due.packets = true;
-        let idle = state.idle;
-        drop(state);
-        self.anything.store(true, SeqCst);
-        if idle {
-            self.woken.notify_all();
-        }
-        idle
+        self.raise_for_next_exit(|due| due.packets = true)
     }
 
     /// Stops a running guest at its next safepoint if it has not taken its packets yet.
@@ -477,6 +499,12 @@ impl HostEvents {
     /// vCPU thread of an idle guest: waits until an event is due. Input and packets count only if the guest has room
     /// for them.
     pub fn wait(&self, input_room: bool, packet_room: bool) {
+        self.wait_at(None, input_room, packet_room);
+    }
+
+    /// The same. At a `doorbell`, it may return without an event.
+    #[doc(hidden)]
+    pub fn wait_at(&self, doorbell: Option<Arc<dyn Doorbell>>, input_room: bool, packet_room: bool) {
         let mut state = self.state();
         let nothing = |state: &mut State| {
             let due = state.due;
@@ -489,8 +517,17 @@ impl HostEvents {
         self.idle_since_ns.store(since.max(1), SeqCst);
         if nothing(&mut state) {
             self.time_wait(&mut state);
+            if let Some(doorbell) = doorbell {
+                doorbell.arm();
+                state.doorbell = Some(doorbell.clone());
+                drop(state);
+                doorbell.sleep();
+                state = self.state();
+                state.doorbell = None;
+            } else {
+                state = self.woken.wait_while(state, nothing).expect("no thread panics while it holds this lock");
+            }
         }
-        state = self.woken.wait_while(state, nothing).expect("no thread panics while it holds this lock");
         state.idle = false;
         let waited_ns = self.now_ns() - since;
         self.time_waking(&mut state, waited_ns);
@@ -548,13 +585,6 @@ impl HostEvents {
 /// Makes a tick due, for a machine that has no timer and needs no safepoint to take it.
 impl Wake for HostEvents {
     fn wake(self: Arc<Self>) {
-        let mut state = self.state();
-        state.due.tick = true;
-        let idle = state.idle;
-        drop(state);
-        self.anything.store(true, SeqCst);
-        if idle {
-            self.woken.notify_all();
-        }
+        self.raise_for_next_exit(|due| due.tick = true);
     }
 }

@@ -127,7 +127,26 @@ impl Connections {
                 move |reply| drop(replies.try_send(Event::Reply(to, reply))),
             )
         });
+        if !matches!(request.body, RequestBody::Append { .. }) {
+            link.deferral().stop();
+        }
         link.send(Outgoing::Now(request));
+    }
+
+    /// Lets the answers of one node wait if it keeps being the first of the write quorum, until another node is ahead
+    /// of it. `answered`: the writer has just handled an answer of this node.
+    fn defer_answers(&self, writer: &Writer, answered: Option<NodeId>) {
+        let furthest = writer.nodes().filter_map(|progress| progress.stored).max();
+        let has_deferred = self.links.values().any(|link| link.deferral().is_on());
+        for NodeProgress { node, stored, .. } in writer.nodes() {
+            let Some(deferral) = self.links.get(&node).map(NodeConnection::deferral) else { continue };
+            if answered == Some(node) {
+                deferral.note(!has_deferred && stored > writer.durable());
+            }
+            if stored < furthest {
+                deferral.demand();
+            }
+        }
     }
 
     /// Whether a backup may relay entries to a node. One that shares its site may be much nearer than the backup.
@@ -351,13 +370,14 @@ async fn write(
     let (mut pulse, mut timer) = (Pulse::default(), Timer::default());
     loop {
         let (mut actions, mut reached) = (Vec::new(), *progress.borrow());
-        let (now, token) = (connections.now(), writer.token());
+        let (now, token, mut answered) = (connections.now(), writer.token(), None);
         if let writer::Input::Connected(node) = &input {
             router.on_connected(*node);
         } else if let writer::Input::Received { from, reply } = &input
             && let ReplyBody::Stored { end, .. } = reply.body
             && reply.token == token
         {
+            answered = Some(*from);
             router.on_stored(now, *from, end);
             router.take_released().into_iter().for_each(|held| connections.send(*from, held));
         }
@@ -384,6 +404,7 @@ async fn write(
                 writer::Action::Fenced { newer } => reached.fenced = Some(Fenced { newer }),
             }
         }
+        connections.defer_answers(&writer, answered);
         progress.send_if_modified(|known| std::mem::replace(known, reached) != reached);
         if reached.fenced.is_some() {
             return;

@@ -12,12 +12,15 @@ use nix::sys::socket::{MsgFlags, send};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 
+use crate::deferral;
+
 /// With its headers, such a segment fits into the smallest MTU of IPv6.
 const SHORT_SEGMENT_BYTES: usize = 1200;
 
 pub struct Wire {
     pub socket: TcpStream,
     pub has_short_packets: bool,
+    pub deferred: Option<deferral::Reader>,
 }
 
 impl Wire {
@@ -41,7 +44,13 @@ impl AsyncRead for Wire {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_read(context, buffer)
+        let Wire { socket, deferred, .. } = &mut *self;
+        if let Some(deferred) = deferred
+            && deferred.read(socket, context, buffer)?
+        {
+            return Poll::Ready(Ok(()));
+        }
+        Pin::new(socket).poll_read(context, buffer)
     }
 }
 

@@ -2,14 +2,14 @@
 //! while the guest is idle or starved. This thread has real-time priority, so on a busy host its wake-ups would take
 //! the processor from the very guests that it waits for.
 
-use std::future::poll_fn;
-use std::pin::Pin;
+use std::time::Instant;
 
 use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_replication::common::Replica;
 use lockstep_replication::input::Input;
 use lockstep_replication::phase::Phase;
-use tokio::time::{Instant, Sleep, sleep_until};
+use lockstep_transport::timer::Timer;
 
 use super::Driver;
 use crate::host::guest::Recording;
@@ -19,11 +19,13 @@ use crate::host::{HORIZON_EVERY, PairError};
 /// wait for a processor is common, and a rest would add to the backup's lag.
 const MAX_CREDIT: u8 = 4;
 
-/// Two timers that take turns, so that one of them is always set. If a timer is set that ends before all others, tokio
-/// interrupts its own wait, and each horizon would cost two more system calls.
+const HORIZON_EVERY_NS: u64 = HORIZON_EVERY.as_nanos() as u64;
+
+/// Says when horizons are due.
 pub(super) struct HorizonTimer {
-    /// The next two times. `None`: nobody has waited since the last [`stop`](Self::stop).
-    timers: Option<[Pin<Box<Sleep>>; 2]>,
+    timer: Timer,
+    /// The time of the next one. `None`: nobody has waited since the last [`stop`](Self::stop).
+    due_ns: Option<u64>,
     /// When the backup got entries last.
     sent_at: Instant,
     /// The horizons that may find no progress before the guest counts as starved. Each one with progress earns one.
@@ -33,38 +35,26 @@ pub(super) struct HorizonTimer {
 impl HorizonTimer {
     /// The first horizon is due after the usual time.
     pub fn new() -> Self {
-        HorizonTimer { timers: None, sent_at: Instant::now(), credit: 0 }
+        HorizonTimer { timer: Timer::default(), due_ns: None, sent_at: Instant::now(), credit: 0 }
     }
 
     /// Waits until a horizon is due. Cancelling the wait loses nothing.
     pub async fn due(&mut self) {
-        let [next, after_next] = self.timers.get_or_insert_with(|| {
-            let now = Instant::now();
-            [now + HORIZON_EVERY, now + 2 * HORIZON_EVERY].map(|at| Box::pin(sleep_until(at)))
-        });
-        poll_fn(|context| {
-            // A timer is set when it is polled for the first time.
-            let _ = after_next.as_mut().poll(context);
-            next.as_mut().poll(context)
-        })
-        .await;
-        std::mem::swap(next, after_next);
-        after_next.set(sleep_until(next.deadline().max(Instant::now()) + HORIZON_EVERY));
+        self.timer.until(*self.due_ns.get_or_insert_with(|| boot_clock_ns() + HORIZON_EVERY_NS)).await;
+        self.due_ns = None;
     }
 
-    /// Stops the timers, because no horizon is needed. The next wait begins anew. A timer that is only ignored, or
-    /// moved to a later time, would still wake this thread.
+    /// Stops the timer, because no horizon is needed. The next wait begins anew.
     pub fn stop(&mut self) {
-        self.timers = None;
+        self.timer.stop();
+        self.due_ns = None;
     }
 
     /// The backup has just got entries, and may run up to the last one. So no horizon is due now.
     pub fn postpone(&mut self) {
         self.sent_at = Instant::now();
         // Not for each of many frames.
-        if self.timers.as_ref().is_some_and(|[next, _]| next.deadline() < self.sent_at + HORIZON_EVERY / 2) {
-            self.stop();
-        }
+        self.due_ns.take_if(|due_ns| *due_ns < boot_clock_ns() + HORIZON_EVERY_NS / 3);
     }
 
     /// Notes whether the guest has passed the last horizon. Returns whether it is starved.
@@ -143,6 +133,7 @@ impl Driver<'_> {
     /// The timer has fired.
     pub(super) fn on_horizon(&mut self) -> Result<(), PairError> {
         self.role.recording.events.remind_of_packets();
+        self.read_acknowledgements_at_once();
         if self.role.recording.outgoing.gathers_on() {
             return Ok(());
         }

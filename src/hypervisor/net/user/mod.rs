@@ -16,6 +16,7 @@
 //! | [`entry`] | accepts clients, and follows the guest from host to host |
 //! | `datagrams` | the UDP clients of an entry |
 //! | [`tunnel`] | the messages between an entry and a host, and the host's end |
+//! | `mailbox`, `inlet` | a tunnel's shortcut within one host; its end on the vCPU thread |
 //! | `switch` | takes the guest's packets to entries and the gateway, and theirs to the guest |
 //! | `flows` | the guest's connections, to reset those whose other end is gone |
 //! | `gateway`, `outside`, `dhcp` | outgoing connections and DNS; which are allowed; the guest's address |
@@ -39,7 +40,9 @@ pub mod docker_link;
 pub mod entry;
 mod flows;
 mod gateway;
+pub(super) mod inlet;
 mod keep_alive;
+mod mailbox;
 pub mod membership;
 mod names;
 mod outside;

@@ -1,5 +1,7 @@
 //! Copies a TCP connection between a socket of the host and one of a [peer](super::peer), with its ends and resets.
 
+mod read;
+
 use std::future::poll_fn;
 use std::io::ErrorKind;
 use std::os::fd::AsRawFd;
@@ -18,6 +20,7 @@ use tokio::sync::Semaphore;
 
 use super::keep_alive;
 use super::peer::{Inner, Socket};
+use read::{ask_for_unread_bytes, read};
 
 /// How long the last data of a guest may wait for their readers.
 pub const FLUSH_TIME: Duration = Duration::from_secs(5);
@@ -43,6 +46,7 @@ enum Broken {
 pub async fn relay(socket: Socket, stream: TcpStream) {
     let resets = |resets: bool| setsockopt(&stream, sockopt::Linger, &linger { l_onoff: resets.into(), l_linger: 0 });
     let prepared = stream.set_nodelay(true).and(lockstep_transport::keep_alive(&stream, keep_alive::IDLE));
+    ask_for_unread_bytes(&stream);
     let copy = async || {
         tokio::select! {
             biased;
@@ -109,7 +113,7 @@ async fn to_guest(socket: &Socket, stream: &TcpStream) -> Result<(), Broken> {
                 let bytes = if earlier.is_empty() {
                     ready!(stream.poll_read_ready(context)).map_err(|_| Broken::Host)?;
                     let most = room(stack, id).min(scratch.len());
-                    match stream.try_read(&mut scratch[..most]) {
+                    match read(stream, &mut scratch[..most]) {
                         Ok(0) => return Poll::Ready(stack.shutdown(id, false, true).map_err(|_| Broken::Guest)),
                         Ok(count) => &scratch[..count],
                         Err(error) if error.kind() == ErrorKind::WouldBlock => continue,

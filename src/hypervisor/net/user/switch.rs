@@ -298,6 +298,11 @@ impl Switch {
 
     /// Passes on those packets for the guest whose source is `allowed`.
     pub(super) async fn send(&self, port: &Port, packets: &Packets, allowed: impl Fn(&[u8]) -> bool) {
+        port.offer(self.for_guest(packets, allowed)).await;
+    }
+
+    /// Those packets, addressed to the guest's card.
+    fn for_guest(&self, packets: &Packets, allowed: impl Fn(&[u8]) -> bool) -> Packets {
         let (mac, trusts) = {
             let inner = lock(&self.inner);
             (inner.mac, inner.offloads.guest_csum)
@@ -311,7 +316,7 @@ impl Switch {
                 true
             });
         }
-        port.offer(batch).await;
+        batch
     }
 
     /// Passes on the packets that come from the member with this address and token, if that is a neighbour.
@@ -384,7 +389,7 @@ pub enum News {
 
 /// Connects an entry, a carrier, the gateway, the router or another VM's router with the switch, until it is dropped.
 pub struct Plug {
-    port: Arc<Port>,
+    pub(super) port: Arc<Port>,
     address: Ipv4Addr,
     jack: Arc<Jack>,
 }
@@ -465,13 +470,23 @@ impl Plug {
         if is_member(self.address) {
             return self.port.switch.send_from_member(&self.port, packets, self.address, self.jack.token).await;
         }
+        self.port.offer(self.admit(packets)).await;
+    }
+
+    /// The same for an entry's packets that have woken the guest, which therefore has room.
+    pub(super) fn send_awaited(&self, packets: &Packets) {
+        self.port.add_awaited(self.admit(packets));
+    }
+
+    /// Those of the packets that this plug may send.
+    fn admit(&self, packets: &Packets) -> Packets {
         if let Some(jacks) = lock(&self.port.switch.inner).jacks.get_mut(&self.address) {
             // The tunnel that the entry uses is certain to work.
             jacks.sort_by_key(|jack| Arc::ptr_eq(jack, &self.jack));
         }
         let is_own = |from| from == self.address || Block::of(from).is_some_and(|block| block.base() == self.address);
         let allowed = |packet: &[u8]| self.address == GATEWAY || Ip::of(packet).is_some_and(|ip| is_own(ip.from));
-        self.port.switch.send(&self.port, packets, allowed).await;
+        self.port.switch.for_guest(packets, allowed)
     }
 }
 

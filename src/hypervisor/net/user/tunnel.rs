@@ -2,7 +2,7 @@
 //!
 //! A tunnel begins as a connection to the console port, with [`Command::Tunnel`].
 //! A host that is not live keeps it, so a failover needs no new connection. An entry that cannot reach the live host asks
-//! the other one to relay a tunnel to it.
+//! the other one to relay a tunnel to it. Within one host, a [mailbox](super::mailbox) may carry its packets.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -11,18 +11,20 @@ use std::time::Duration;
 
 use lockstep_machine::log::frame::{self, FrameKind};
 use lockstep_machine::machine::packets::Packets;
-use lockstep_transport::Stream;
 use lockstep_transport::timer::Pulse;
+use lockstep_transport::{Service, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::docker_link::Block;
+use super::inlet::Inlet;
 use super::is_entry;
+use super::mailbox::handover::Invitation;
 use super::membership::is_member;
 use super::switch::{News, Plug, State};
+use crate::console_port::DialError;
 use crate::console_port::wire::{ClientMessage, Command, Reader, Refusal, ServerMessage, WireError};
-use crate::console_port::{self, DialError};
 use crate::net::forwarded;
 use crate::net::port::Port;
 
@@ -72,11 +74,16 @@ pub(super) enum Message {
     /// From the entry, before all others: this tunnel is to lead to the other host of the pair.
     Relay,
     /// The entry's first message: its address, and a random number. A router shows its VM's address and token, and a
-    /// carrier the first address of its block.
+    /// carrier the first address of its block. Release 0.7 ignores an invitation.
     Hello {
         address: Ipv4Addr,
         token: u64,
+        invitation: Option<Invitation>,
     },
+    /// From the host, before all others: it has sent the mailbox for which the entry has invited it.
+    Offer,
+    /// The entry's answer: whether it has taken the mailbox.
+    Accepted(bool),
     /// From the host: another entry has the address.
     Taken,
     /// From the host.
@@ -89,7 +96,11 @@ pub(super) enum Message {
 impl Message {
     pub(super) async fn write(&self, writer: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         let (kind, number, count, payload) = match self {
-            Message::Hello { address, token } => (FrameKind::Hello, *token, address.to_bits(), Vec::new()),
+            Message::Hello { address, token, invitation } => {
+                (FrameKind::Hello, *token, address.to_bits(), invitation.iter().flat_map(|it| it.0).collect())
+            }
+            Message::Offer => (FrameKind::Welcome, 0, 0, Vec::new()),
+            Message::Accepted(is_taken) => (FrameKind::Ack, 0, u32::from(*is_taken), Vec::new()),
             Message::Relay => (FrameKind::Control, 0, 0, Vec::new()),
             Message::Taken => (FrameKind::Refuse, 0, 0, Vec::new()),
             Message::State(state) => {
@@ -110,7 +121,12 @@ impl Message {
         let read = timeout(SILENCE, reader.frame()).await.map_err(|_| DialError::Silent)??;
         let (frame, _) = read.ok_or(DialError::Closed)?;
         Ok(match frame.kind {
-            FrameKind::Hello => Message::Hello { address: frame.count.into(), token: frame.number },
+            FrameKind::Hello => {
+                let invitation = frame.payload.first_chunk().copied().map(Invitation);
+                Message::Hello { address: frame.count.into(), token: frame.number, invitation }
+            }
+            FrameKind::Welcome => Message::Offer,
+            FrameKind::Ack => Message::Accepted(frame.count != 0),
             FrameKind::Control => Message::Relay,
             FrameKind::Refuse => Message::Taken,
             // A later version may append fields.
@@ -126,9 +142,21 @@ impl Message {
     }
 }
 
-/// Opens a tunnel to a console port. Also returns the name of the VM that is there.
-pub(super) async fn open(host: &str) -> Result<(String, Reader<ReadHalf<Stream>>, WriteHalf<Stream>), TunnelError> {
-    let (mut reader, mut writer) = console_port::open(host, OPEN_TIME).await?;
+/// A tunnel that has just been opened.
+pub(super) struct Opened {
+    /// The name of the VM that is there.
+    pub vm: String,
+    pub is_within_host: bool,
+    pub reader: Reader<ReadHalf<Stream>>,
+    pub writer: WriteHalf<Stream>,
+}
+
+/// Opens a tunnel to a console port.
+pub(super) async fn open(host: &str) -> Result<Opened, TunnelError> {
+    let stream = lockstep_transport::connect(host, Service::Control, OPEN_TIME).await.map_err(DialError::Connect)?;
+    let is_within_host = stream.is_peer_on_this_host();
+    let (reader, mut writer) = tokio::io::split(stream);
+    let mut reader = Reader::new(reader);
     let mut request = Vec::new();
     ClientMessage::Control(Command::Tunnel).encode(&mut request);
     writer.write_all(&request).await?;
@@ -140,7 +168,7 @@ pub(super) async fn open(host: &str) -> Result<(String, Reader<ReadHalf<Stream>>
         ServerMessage::Refused(refusal) => return Err(DialError::Refused(refusal).into()),
         _ => return Err(DialError::NotLockstep.into()),
     };
-    Ok((vm, reader, writer))
+    Ok(Opened { vm, is_within_host, reader, writer })
 }
 
 /// Serves an entry until it leaves. It gets no relay.
@@ -157,13 +185,13 @@ pub(crate) async fn serve_for(
 ) {
     let served = async {
         match (Message::read(&mut reader).await?, vm.zip(port.switch.peer())) {
-            (Message::Hello { address, token }, _)
+            (Message::Hello { address, token, invitation }, _)
                 if is_entry(address) || Block::of(address).map(Block::base) == Some(address) =>
             {
-                Ok(exchange(Plug::new(port, address, token), reader, writer).await?)
+                Ok(exchange(Plug::new(port, address, token), invitation, reader, writer).await?)
             }
-            (Message::Hello { address, token }, _) if is_member(address) => {
-                Ok(exchange(Some(Plug::of_member(port, address, token)), reader, writer).await?)
+            (Message::Hello { address, token, .. }, _) if is_member(address) => {
+                Ok(exchange(Some(Plug::of_member(port, address, token)), None, reader, writer).await?)
             }
             (Message::Relay, Some((vm, peer))) => relay(&vm, &peer, reader, writer).await,
             _ => Err(DialError::NotLockstep.into()),
@@ -182,7 +210,7 @@ async fn relay(
     reader: Reader<impl AsyncRead + Unpin>,
     writer: impl AsyncWrite + Unpin,
 ) -> Result<(), TunnelError> {
-    let (there, peers_reader, peers_writer) = open(peer).await?;
+    let Opened { vm: there, reader: peers_reader, writer: peers_writer, .. } = open(peer).await?;
     if there != vm {
         return Err(TunnelError::OtherVm(there));
     }
@@ -204,26 +232,47 @@ async fn pass(mut from: Reader<impl AsyncRead + Unpin>, mut to: impl AsyncWrite 
     }
 }
 
+/// Offers the mailbox that an entry has asked for.
+async fn offer_mailbox(
+    plug: &Arc<Plug>,
+    invitation: Option<Invitation>,
+    reader: &mut Reader<impl AsyncRead + Unpin>,
+    writer: &mut (impl AsyncWrite + Unpin),
+) -> Result<Option<Arc<Inlet>>, DialError> {
+    let Some(Ok(mailbox)) = invitation.map(|it| it.accept()) else { return Ok(None) };
+    Message::Offer.write(writer).await?;
+    let Message::Accepted(is_taken) = Message::read(reader).await? else { return Err(DialError::NotLockstep) };
+    Ok(is_taken.then(|| plug.port.inlets.add(mailbox, plug)))
+}
+
 async fn exchange(
     plug: Option<Plug>,
+    invitation: Option<Invitation>,
     mut reader: Reader<impl AsyncRead + Unpin>,
     mut writer: impl AsyncWrite + Unpin,
 ) -> Result<(), DialError> {
-    let Some(plug) = plug else { return Ok(Message::Taken.write(&mut writer).await?) };
+    let Some(plug) = plug.map(Arc::new) else { return Ok(Message::Taken.write(&mut writer).await?) };
+    let inlet = offer_mailbox(&plug, invitation, &mut reader, &mut writer).await?;
     let (heard, mut number) = watch::channel(0);
     let reading = async {
         let mut turn_bytes = 0;
         loop {
-            match Message::read(&mut reader).await? {
+            let message = Message::read(&mut reader).await;
+            inlet.iter().for_each(|inlet| inlet.collect());
+            match message? {
                 Message::Packets(packets) => {
                     plug.send(&packets).await;
                     turn_bytes += packets.bytes().len();
                 }
                 Message::Heartbeat(new) => _ = heard.send_if_modified(|old| std::mem::replace(old, new) != new),
-                Message::Relay | Message::Hello { .. } | Message::Taken | Message::State(_) => {
-                    return Err(DialError::NotLockstep);
-                }
+                Message::Relay
+                | Message::Hello { .. }
+                | Message::Offer
+                | Message::Accepted(_)
+                | Message::Taken
+                | Message::State(_) => return Err(DialError::NotLockstep),
             }
+            inlet.iter().for_each(|inlet| inlet.mailbox.guests().note_handled());
             // The logging channel shares this thread.
             turn_bytes += TURN_BYTES / TURN_MESSAGES;
             if turn_bytes >= TURN_BYTES {
@@ -233,7 +282,7 @@ async fn exchange(
         }
     };
     let writing = async {
-        let (mut states, mut pulse) = (plug.states(), Pulse::default());
+        let (mut states, mut pulse, mut sent) = (plug.states(), Pulse::default(), 0);
         loop {
             let message = tokio::select! {
                 biased;
@@ -244,7 +293,13 @@ async fn exchange(
                 _ = number.changed() => Message::Heartbeat(*number.borrow()),
                 () = pulse.tick(HEARTBEAT) => Message::Heartbeat(*number.borrow()),
             };
+            if let (Message::Packets(packets), Some(inlet)) = (&message, &inlet)
+                && inlet.mailbox.post_to_entry(packets, sent)?
+            {
+                continue;
+            }
             message.write(&mut writer).await?;
+            sent += 1;
         }
     };
     tokio::select! {

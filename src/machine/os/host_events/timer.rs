@@ -145,18 +145,28 @@ impl HostEvents {
     }
 
     /// vCPU thread: the guest begins to wait. The timer stays if the wait would end before it, were it like the last.
+    ///
+    /// Between the requests of a quick client, it is set for the time that the next one brings: so it need not be moved
+    /// out of the wait, and back after it.
     pub(super) fn time_wait(&self, state: &mut State) {
-        self.move_timer(state, state.ticks.last_wait_ns.saturating_mul(3) / 2);
+        state.ticks.last_run_ns = self.now_ns() - state.ticks.woken_at;
+        let Ticks { last_wait_ns, short_wait_ns, .. } = state.ticks;
+        if self.timing.watches_time.load(SeqCst) && last_wait_ns.min(2 * short_wait_ns) < 2 * RECENT_NS {
+            let plan = self.plan(state);
+            self.set_timer(state, &plan, plan.look_at.min(plan.now + short_wait_ns + RECENT_NS));
+        } else {
+            self.move_timer(state, last_wait_ns.saturating_mul(3) / 2);
+        }
     }
 
     /// vCPU thread: the guest has waited so long, and is about to get an event, and with that the time.
     pub(super) fn time_waking(&self, state: &mut State, waited_ns: u64) {
-        state.ticks.last_wait_ns = waited_ns;
-        self.timing.time_given_ns.store(self.now_ns(), SeqCst);
+        state.ticks.note_wait(waited_ns, self.now_ns());
+        self.timing.time_given_ns.store(state.ticks.woken_at, SeqCst);
         if self.timing.has_marked_time.load(SeqCst) {
             self.timing.watches_time.store(false, SeqCst);
         }
-        self.move_timer(state, RECENT_NS * 3 / 4);
+        self.move_timer(state, (state.ticks.last_run_ns * 3 / 2).min(RECENT_NS * 3 / 4));
     }
 
     /// Wakes the timer thread.
@@ -272,9 +282,21 @@ pub(super) struct Ticks {
     timer_at: u64,
     /// The length of the guest's last wait.
     last_wait_ns: u64,
+    /// Nearly all of its recent waits were longer than this.
+    short_wait_ns: u64,
+    /// When its last wait ended, and for how long it ran before the next one.
+    woken_at: u64,
+    last_run_ns: u64,
 }
 
 impl Ticks {
+    fn note_wait(&mut self, waited_ns: u64, now: u64) {
+        let short_ns = self.short_wait_ns.min(RECENT_NS * 2);
+        self.short_wait_ns =
+            if waited_ns < short_ns { short_ns * 7 / 8 } else { short_ns + (waited_ns - short_ns) / 32 };
+        (self.last_wait_ns, self.woken_at) = (waited_ns, now);
+    }
+
     /// The time of the next periodic tick. Ticks that the guest could not take in time count as one, as with the real
     /// chip. A guest that `dozes` has an alarm, and waits.
     fn periodic(&mut self, period_ns: u64, dozes: bool, now: u64) -> u64 {

@@ -8,6 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockstep_machine::machine::packets::Packets;
 use lockstep_os::task;
 use lockstep_transport::timer::Pulse;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -20,7 +21,9 @@ use super::route::{Heard, Identity, Route};
 use crate::console_port::DialError;
 use crate::console_port::wire::Reader;
 use crate::net::port::Port;
-use crate::net::user::tunnel::{self, ENTRY_HEARTBEAT, HEARTBEAT, Message, TunnelError};
+use crate::net::user::mailbox::Mailbox;
+use crate::net::user::mailbox::handover::Reception;
+use crate::net::user::tunnel::{self, ENTRY_HEARTBEAT, HEARTBEAT, Message, Opened, TunnelError};
 
 /// Stands for the console port of this process.
 const THIS_HOST: &str = "this host";
@@ -133,12 +136,12 @@ async fn local(port: Arc<Port>, route: &watch::Sender<Route>) -> Result<Infallib
     let (near, far) = tokio::io::duplex(LOCAL_BYTES);
     let [(reader, writer), (far_reader, far_writer)] = [near, far].map(tokio::io::split);
     task::spawn(tunnel::serve(port, Reader::new(far_reader), far_writer));
-    exchange(THIS_HOST, Reader::new(reader), writer, route).await
+    exchange(THIS_HOST, None, Reader::new(reader), writer, route).await
 }
 
 /// With `relayed`, the tunnel has that name, and leads on to the peer of `host`.
 async fn remote(host: &str, relayed: Option<&str>, route: &watch::Sender<Route>) -> Result<Infallible, TunnelError> {
-    let (vm, reader, mut writer) = tunnel::open(host).await?;
+    let Opened { vm, is_within_host, reader, mut writer } = tunnel::open(host).await?;
     // The port of a replica that has ended may be given to one of another VM.
     route.send_modify(|route| _ = route.vm.get_or_insert_with(|| vm.clone()));
     if route.borrow().vm.as_ref() != Some(&vm) {
@@ -147,28 +150,72 @@ async fn remote(host: &str, relayed: Option<&str>, route: &watch::Sender<Route>)
     if relayed.is_some() {
         Message::Relay.write(&mut writer).await?;
     }
-    exchange(relayed.unwrap_or(host), reader, writer, route).await
+    // A guest waits at only one mailbox, which is for the clients of its ports.
+    let wants_mailbox = is_within_host && relayed.is_none() && route.borrow().outbox.is_none();
+    let reception = wants_mailbox.then(Reception::open).and_then(Result::ok);
+    exchange(relayed.unwrap_or(host), reception, reader, writer, route).await
 }
 
+/// With a `reception`, it asks for a mailbox.
 async fn exchange(
     host: &str,
+    reception: Option<Reception>,
     mut reader: Reader<impl AsyncRead + Unpin>,
     mut writer: impl AsyncWrite + Unpin,
     route: &watch::Sender<Route>,
 ) -> Result<Infallible, TunnelError> {
     let identity = route.borrow().identity;
-    Message::Hello { address: identity.address, token: identity.token }.write(&mut writer).await?;
+    let invitation = reception.as_ref().map(|reception| reception.invitation);
+    Message::Hello { address: identity.address, token: identity.token, invitation }.write(&mut writer).await?;
+    let mailbox = match (Message::read(&mut reader).await?, reception) {
+        (Message::Offer, Some(reception)) => {
+            let mailbox = reception.take().ok();
+            Message::Accepted(mailbox.is_some()).write(&mut writer).await?;
+            mailbox
+        }
+        (first, _) => {
+            handle(host, identity, first, route)?;
+            None
+        }
+    };
+    let mailbox = mailbox.as_ref();
     tokio::select! {
         biased;
-        ended = write(host, identity, &mut writer, route.subscribe()) => ended,
-        ended = read(host, identity, &mut reader, route) => ended,
+        ended = write(host, identity, &mut writer, mailbox, route.subscribe()) => ended,
+        ended = watch_mailbox(mailbox, route) => ended,
+        ended = read(host, identity, &mut reader, mailbox, route) => ended,
     }
+}
+
+/// Passes on what the host puts into the mailbox.
+async fn watch_mailbox(mailbox: Option<&Mailbox>, route: &watch::Sender<Route>) -> Result<Infallible, TunnelError> {
+    if let Some(mailbox) = mailbox {
+        mailbox.watch(|| collect(mailbox, route)).await?;
+    }
+    // The tunnel may still have messages, and then ends too.
+    std::future::pending().await
+}
+
+fn collect(mailbox: &Mailbox, route: &watch::Sender<Route>) {
+    let packets = mailbox.entrys().collect();
+    mailbox.entrys().open();
+    packets.iter().for_each(|packets| receive(packets, route));
+}
+
+fn receive(packets: &Packets, route: &watch::Sender<Route>) {
+    let (peer, inbox) = {
+        let route = route.borrow();
+        (route.peer.clone(), route.inbox.clone())
+    };
+    inbox.iter().for_each(|inbox| inbox(packets));
+    peer.iter().for_each(|peer| peer.with(|inner| packets.iter().for_each(|packet| inner.receive(packet))));
 }
 
 async fn read(
     host: &str,
     identity: Identity,
     reader: &mut Reader<impl AsyncRead + Unpin>,
+    mailbox: Option<&Mailbox>,
     route: &watch::Sender<Route>,
 ) -> Result<Infallible, TunnelError> {
     loop {
@@ -184,37 +231,40 @@ async fn read(
                 message
             }
         };
-        match message? {
-            Message::Packets(packets) => {
-                let (peer, inbox) = {
-                    let route = route.borrow();
-                    (route.peer.clone(), route.inbox.clone())
-                };
-                inbox.iter().for_each(|inbox| inbox(&packets));
-                peer.iter().for_each(|peer| peer.with(|inner| packets.iter().for_each(|packet| inner.receive(packet))));
+        mailbox.inspect(|mailbox| collect(mailbox, route));
+        handle(host, identity, message?, route)?;
+        mailbox.inspect(|mailbox| mailbox.entrys().note_handled());
+    }
+}
+
+fn handle(host: &str, identity: Identity, message: Message, route: &watch::Sender<Route>) -> Result<(), TunnelError> {
+    match message {
+        Message::Packets(packets) => receive(&packets, route),
+        Message::State(state) => change(route, |route| route.hear(host, Heard::State(state)))?,
+        Message::Heartbeat(number) => {
+            if route.borrow().host() == Some(host) && route.borrow().passed < number {
+                route.send_modify(|route| route.passed = number);
             }
-            Message::State(state) => change(route, |route| route.hear(host, Heard::State(state)))?,
-            Message::Heartbeat(number) => {
-                if route.borrow().host() == Some(host) && route.borrow().passed < number {
-                    route.send_modify(|route| route.passed = number);
-                }
-            }
-            Message::Taken => {
-                change(route, |route| route.yield_address(identity))?;
-                return Err(TunnelError::Taken);
-            }
-            Message::Relay | Message::Hello { .. } => return Err(DialError::NotLockstep.into()),
+        }
+        Message::Taken => {
+            change(route, |route| route.yield_address(identity))?;
+            return Err(TunnelError::Taken);
+        }
+        Message::Relay | Message::Hello { .. } | Message::Offer | Message::Accepted(_) => {
+            return Err(DialError::NotLockstep.into());
         }
     }
+    Ok(())
 }
 
 async fn write(
     host: &str,
     identity: Identity,
     writer: &mut (impl AsyncWrite + Unpin),
+    mailbox: Option<&Mailbox>,
     mut route: watch::Receiver<Route>,
 ) -> Result<Infallible, TunnelError> {
-    let (mut told, mut pulse) = (0, Pulse::default());
+    let (mut told, mut pulse, mut sent) = (0, Pulse::default(), 0);
     loop {
         let (source, barrier) = {
             let route = route.borrow_and_update();
@@ -230,15 +280,20 @@ async fn write(
                 Some((None, None)) | None => std::future::pending().await,
             }
         };
-        tokio::select! {
+        let message = tokio::select! {
             biased;
             _ = route.changed() => continue,
-            packets = output => Message::Packets(packets).write(writer).await?,
+            packets = output => match mailbox {
+                Some(mailbox) if mailbox.post_to_guest(&packets, sent) => continue,
+                Some(_) | None => Message::Packets(packets),
+            },
             () = sleep(Duration::ZERO), if told != barrier => {
                 told = barrier;
-                Message::Heartbeat(told).write(writer).await?;
+                Message::Heartbeat(told)
             }
-            () = pulse.tick(ENTRY_HEARTBEAT) => Message::Heartbeat(told).write(writer).await?,
-        }
+            () = pulse.tick(ENTRY_HEARTBEAT) => Message::Heartbeat(told),
+        };
+        message.write(writer).await?;
+        sent += 1;
     }
 }
