@@ -13,6 +13,7 @@ use linux_raw_sys::net::AF_INET;
 use linux_raw_sys::netlink::{IFA_F_DEPRECATED, IFA_F_PERMANENT};
 use lockstep_inet::{Address, Counters, Device, Endpoint, Hop, LOOPBACK_MTU};
 
+use super::ethtool;
 use super::internet::address;
 use super::network::{call, inspect};
 use crate::errno::{Answer, EADDRNOTAVAIL, EINVAL, ENETUNREACH, ENODEV, ENOTTY, ENXIO, EOPNOTSUPP, EPFNOSUPPORT};
@@ -21,6 +22,8 @@ use crate::process::credentials;
 
 /// The packets that may wait for a device, for programs that ask.
 pub const QUEUE_LENGTH: u32 = 1000;
+
+const SIOCETHTOOL: u32 = 0x8946;
 
 /// A device with its addresses.
 pub struct Interface {
@@ -152,6 +155,10 @@ impl Interface {
 const ENTRY: usize = 40;
 const NAME: usize = 16;
 
+fn until_zero(name: &[u8]) -> &[u8] {
+    name.split(|&byte| byte == 0).next().unwrap_or_default()
+}
+
 /// The flags of a neighbour whose hardware address is known, and is permanent.
 const ATF_COM: u8 = 2;
 const ATF_PERM: u8 = 4;
@@ -176,7 +183,7 @@ fn control_neighbour(request: u32, argument: u64) -> Answer<()> {
     }
     let (ip, flags) = (address::read(AF_INET, &entry[..HARDWARE])?.ip, entry[FLAGS]);
     let is_on_link = || inspect(|stack| stack.route(ip)).is_ok_and(|route| route.hop == Hop::Neighbour(ip));
-    let device = match entry[DEVICE..].split(|&byte| byte == 0).next().unwrap_or_default() {
+    let device = match until_zero(&entry[DEVICE..]) {
         [] if request == SIOCGARP => return Err(ENODEV),
         [] if is_on_link() => Device::Card,
         [] => return Err(ENETUNREACH),
@@ -211,6 +218,10 @@ pub fn control(request: u32, argument: u64) -> Answer {
     }
     let value: fn(&Interface) -> Answer<Vec<u8>> = match request {
         SIOCSARP | SIOCGARP | SIOCDARP => return control_neighbour(request, argument).map(|()| 0),
+        SIOCETHTOOL => {
+            let (name, at): ([u8; NAME], u64) = user::get(argument)?;
+            return ethtool::answer(named(until_zero(&name))?.device, at).map(|()| 0);
+        }
         SIOCGIFCONF => {
             let (room, to): (u64, u64) = user::get(argument)?;
             let entries = all().into_iter().filter_map(|one| Some(one.entry(&sockaddr(one.v4().ok()?.ip))));
@@ -233,7 +244,7 @@ pub fn control(request: u32, argument: u64) -> Answer {
     let (name, number): ([u8; NAME], i32) = (user::get(argument)?, user::get(argument + NAME as u64)?);
     let one = match request {
         SIOCGIFNAME => numbered(number)?,
-        _ => named(name.split(|&byte| byte == 0).next().unwrap_or_default())?,
+        _ => named(until_zero(&name))?,
     };
     if request == SIOCSIFFLAGS {
         return one.set_flags(number as u32, 0xffff).map(|()| 0);

@@ -10,6 +10,7 @@
 //! | `interfaces`, `names` | the devices as programs see them; the machine's name |
 
 pub mod docker_socket;
+mod ethtool;
 pub mod interfaces;
 pub mod internet;
 pub mod names;

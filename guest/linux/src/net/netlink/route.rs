@@ -5,11 +5,12 @@ use core::net::IpAddr;
 
 use linux_raw_sys::net::{AF_INET, AF_INET6};
 use linux_raw_sys::netlink::{
-    IFA_ADDRESS, IFA_BROADCAST, IFA_CACHEINFO, IFA_LABEL, IFA_LOCAL, IFLA_ADDRESS, IFLA_BROADCAST, IFLA_IFNAME,
-    IFLA_MTU, IFLA_OPERSTATE, IFLA_STATS, IFLA_STATS64, IFLA_TXQLEN, NDA_DST, NDA_LLADDR, NUD_INCOMPLETE,
-    NUD_PERMANENT, NUD_REACHABLE, RTM_DELADDR, RTM_GETADDR, RTM_GETLINK, RTM_GETNEIGH, RTM_GETQDISC, RTM_GETROUTE,
-    RTM_GETRULE, RTM_NEWADDR, RTM_NEWLINK, RTM_NEWNEIGH, RTM_NEWROUTE, RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR,
-    RTN_BROADCAST, RTN_LOCAL, RTN_UNICAST, RTPROT_BOOT, RTPROT_KERNEL, rt_class_t, rt_scope_t, rtattr_type_t,
+    IFA_ADDRESS, IFA_BROADCAST, IFA_CACHEINFO, IFA_LABEL, IFA_LOCAL, IFLA_ADDRESS, IFLA_BROADCAST, IFLA_CARRIER,
+    IFLA_GROUP, IFLA_IFNAME, IFLA_LINKMODE, IFLA_MTU, IFLA_OPERSTATE, IFLA_STATS, IFLA_STATS64, IFLA_TXQLEN, NDA_DST,
+    NDA_LLADDR, NUD_INCOMPLETE, NUD_PERMANENT, NUD_REACHABLE, RTM_DELADDR, RTM_F_CLONED, RTM_GETADDR, RTM_GETLINK,
+    RTM_GETNEIGH, RTM_GETQDISC, RTM_GETROUTE, RTM_GETRULE, RTM_NEWADDR, RTM_NEWLINK, RTM_NEWNEIGH, RTM_NEWROUTE,
+    RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR, RTN_BROADCAST, RTN_LOCAL, RTN_UNICAST, RTPROT_BOOT, RTPROT_KERNEL,
+    RTPROT_UNSPEC, rt_class_t, rt_scope_t, rtattr_type_t,
 };
 use lockstep_inet::{Address, Counters, Device, Hop};
 
@@ -18,6 +19,7 @@ use crate::errno::{Answer, EINVAL, EOPNOTSUPP};
 use crate::net::interfaces::{self, Interface, QUEUE_LENGTH, Route, index};
 use crate::net::internet::{address, errno};
 use crate::net::network::inspect;
+use crate::process::credentials;
 
 fn family(ip: IpAddr) -> u32 {
     if ip.is_ipv4() { AF_INET } else { AF_INET6 }
@@ -41,7 +43,10 @@ fn link(one: &Interface) -> Message {
         .with(IFLA_IFNAME as u32, &label(one.device))
         .with(IFLA_TXQLEN as u32, &QUEUE_LENGTH.to_le_bytes())
         .with(IFLA_OPERSTATE as u32, &[STATES[one.device as usize]])
+        .with(IFLA_LINKMODE as u32, &[0])
         .with(IFLA_MTU as u32, &one.mtu.to_le_bytes())
+        .with(IFLA_GROUP as u32, &[0; 4])
+        .with(IFLA_CARRIER as u32, &[1])
         .with(IFLA_ADDRESS as u32, &one.hardware)
         .with(IFLA_BROADCAST as u32, &[if one.device == Device::Card { 0xff } else { 0 }; 6])
         .with(IFLA_STATS64 as u32, &counters().flat_map(u64::to_le_bytes).collect::<Vec<_>>())
@@ -71,19 +76,24 @@ fn own_address(kind: u32, one: &Interface, address: &Address) -> Message {
     )
 }
 
-fn route(route: &Route, device: Device) -> Message {
+/// The `RTPROT_…` of a route.
+fn origin(gateway: Option<IpAddr>) -> u32 {
+    if gateway.is_none() { RTPROT_KERNEL } else { RTPROT_BOOT }
+}
+
+fn route(route: &Route) -> Message {
     let direct = route.gateway.is_none();
     let scope =
         if direct && route.network.is_ipv4() { rt_scope_t::RT_SCOPE_LINK } else { rt_scope_t::RT_SCOPE_UNIVERSE };
-    let (table, origin) = (rt_class_t::RT_TABLE_MAIN as u32, if direct { RTPROT_KERNEL } else { RTPROT_BOOT });
-    let kind = if device == Device::Card { RTN_UNICAST } else { RTN_LOCAL };
-    let fixed = [family(route.network) as u8, route.prefix, 0, 0, table as u8, origin as u8, scope as u8, kind as u8];
+    let (table, origin) = (rt_class_t::RT_TABLE_MAIN as u32, origin(route.gateway));
+    let fixed =
+        [family(route.network) as u8, route.prefix, 0, 0, table as u8, origin as u8, scope as u8, RTN_UNICAST as u8];
     Message::new(RTM_NEWROUTE as u32, &[&fixed, &[0; 4]])
         .with(rtattr_type_t::RTA_TABLE as u32, &table.to_le_bytes())
         .with_any(rtattr_type_t::RTA_DST as u32, (route.prefix > 0).then(|| octets(route.network)))
         .with_any(rtattr_type_t::RTA_PREFSRC as u32, route.source.map(octets))
         .with_any(rtattr_type_t::RTA_GATEWAY as u32, route.gateway.map(octets))
-        .with(rtattr_type_t::RTA_OIF as u32, &index(device).to_le_bytes())
+        .with(rtattr_type_t::RTA_OIF as u32, &index(Device::Card).to_le_bytes())
 }
 
 /// The routes of the table `local` for one of the machine's addresses.
@@ -104,15 +114,42 @@ fn local_routes(one: &Interface, address: &Address) -> impl Iterator<Item = Mess
     })
 }
 
-/// The route to the one destination that a request names.
+/// `ICMPV6_ROUTER_PREF_…` of a router, or of a route without one.
+fn preference(router: Option<IpAddr>) -> u8 {
+    inspect(|stack| {
+        let route = stack.advertised_routes().iter().find(|route| route.router.map(IpAddr::V6) == router);
+        route.map_or(0, |route| route.preference as u8 & 3)
+    })
+}
+
+/// The route to the one destination that a request names. The attributes have Linux's order: nmap does not read the
+/// last one.
 fn look_up(request: &Request) -> Answer<Message> {
     let to = request.attribute(12, rtattr_type_t::RTA_DST as u32).ok_or(EINVAL)?;
     let network =
         <[u8; 4]>::try_from(to).map(IpAddr::from).or(<[u8; 16]>::try_from(to).map(IpAddr::from)).or(Err(EINVAL))?;
     let found = inspect(|stack| stack.route(network)).map_err(errno)?;
     let gateway = if let Hop::Neighbour(hop) = found.hop { Some(hop).filter(|&hop| hop != network) } else { None };
-    let device = if found.hop == Hop::Loopback { Device::Loopback } else { Device::Card };
-    Ok(route(&Route { network, prefix: 8 * to.len() as u8, gateway, source: Some(found.source) }, device))
+    let (device, kind) =
+        if found.hop == Hop::Loopback { (Device::Loopback, RTN_LOCAL) } else { (Device::Card, RTN_UNICAST) };
+    let (table, scope) = (rt_class_t::RT_TABLE_MAIN as u32, rt_scope_t::RT_SCOPE_UNIVERSE);
+    let (origin, flags) = if network.is_ipv4() { (RTPROT_UNSPEC, RTM_F_CLONED) } else { (origin(gateway), 0) };
+    let fixed = [family(network) as u8, 8 * to.len() as u8, 0, 0, table as u8, origin as u8, scope as u8, kind as u8];
+    let head = Message::new(RTM_NEWROUTE as u32, &[&fixed, &flags.to_le_bytes()])
+        .with(rtattr_type_t::RTA_TABLE as u32, &table.to_le_bytes())
+        .with(rtattr_type_t::RTA_DST as u32, to);
+    let with_device = |message: Message| message.with(rtattr_type_t::RTA_OIF as u32, &index(device).to_le_bytes());
+    let with_addresses = |message: Message| {
+        message
+            .with(rtattr_type_t::RTA_PREFSRC as u32, &octets(found.source))
+            .with_any(rtattr_type_t::RTA_GATEWAY as u32, gateway.map(octets))
+    };
+    Ok(if network.is_ipv4() {
+        let user = credentials::current().real_user;
+        with_addresses(with_device(head)).with(rtattr_type_t::RTA_UID as u32, &user.to_le_bytes())
+    } else {
+        with_device(with_addresses(head)).with(rtattr_type_t::RTA_PREF as u32, &[preference(gateway)])
+    })
 }
 
 fn neighbour(ip: IpAddr, hardware: Option<[u8; 6]>) -> Message {
@@ -149,10 +186,7 @@ pub fn answer(request: &Request, send: &mut dyn FnMut(Message)) -> Answer<()> {
             }
         }
         true if is(RTM_GETROUTE as u32) => {
-            interfaces::routes()
-                .iter()
-                .filter(|one| is_asked(one.network))
-                .for_each(|one| send(route(one, Device::Card)));
+            interfaces::routes().iter().filter(|one| is_asked(one.network)).for_each(|one| send(route(one)));
             for one in &interfaces::all() {
                 let asked = one.addresses.iter().filter(|address| is_asked(address.ip));
                 asked.flat_map(|address| local_routes(one, address)).for_each(&mut *send);
