@@ -28,6 +28,7 @@ mod linux_ageing;
 mod linux_calls;
 mod linux_files;
 mod linux_memory;
+mod linux_monitors;
 mod linux_network;
 mod linux_volume;
 mod linux_wraps;

@@ -366,6 +366,6 @@ fn each_container_has_the_files_that_engines_add() {
     let look =
         "ls /.dockerenv /etc/hostname /etc/hosts /etc/resolv.conf | wc -l; ls /sys/class/net; head -n 1 /etc/mtab";
     for (service, access) in [("a", "rw"), ("b", "ro"), ("alone", "ro")] {
-        assert_eq!(says(user, service, look), format!("4 eth0 lo tmpfs / tmpfs {access},noatime 0 0"), "{service}");
+        assert_eq!(says(user, service, look), format!("4 eth0 lo overlay / tmpfs {access},noatime 0 0"), "{service}");
     }
 }

@@ -8,7 +8,7 @@ use lockstep_rewriter::unrewritten::{REPLACED_FXSAVE, REPLACED_PUSHF};
 use lockstep_runtime::safepoint;
 
 use crate::arch::entry::{self, Registers};
-use crate::errno::{EACCES, EFAULT, ENOMEM, ENXIO};
+use crate::errno::{ABSENT, EACCES, EFAULT, ENOMEM, ENXIO};
 use crate::exec::emulate::{self, emulate};
 use crate::exec::{generated, stubs, vdso, x87};
 use crate::memory::fault::{self, Intent, Stale};
@@ -135,10 +135,15 @@ fn intent_of(error: u64) -> Intent {
 }
 
 fn page_fault(registers: &mut Registers, address: u64, error: u64) {
-    usage::add(&thread::current(), Used { faults: 1, ..Used::default() });
     let intent = intent_of(error);
-    let resolved =
-        if is_program(address, 1) { fault::resolve(&memory::current(), address, intent) } else { Err(EFAULT) };
+    let at_once =
+        if is_program(address, 1) { memory::current().borrow_mut().fault(address, intent) } else { Err(EFAULT) };
+    let is_major = at_once == Err(ABSENT);
+    usage::add(
+        &thread::current(),
+        Used { faults: (!is_major).into(), major_faults: is_major.into(), ..Used::default() },
+    );
+    let resolved = if is_major { fault::resolve(&memory::current(), address, intent) } else { at_once };
     let (signal, code) = match resolved {
         Ok(stale) => {
             stale.flush(true);

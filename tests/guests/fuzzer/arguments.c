@@ -20,6 +20,7 @@ static const char *const PATHS[] = {
     "/proc/self/stat", "/proc/self/status", "/proc/self/limits", "/proc/self/cmdline", "/proc/self/mountinfo",
     "/proc/thread-self/comm", "/proc/meminfo", "/proc/stat", "/proc/locks", "/proc/net/tcp", "/proc/net/unix",
     "/proc/sysvipc/shm", "/proc/sysvipc/sem", "/proc/sysvipc/msg", "/proc/sys/kernel/hostname", "/sys/devices",
+    "/proc/self/io", "/proc/self/smaps_rollup", "/proc/diskstats", "/sys/block", "/sys/block/vda/stat",
 };
 
 static const char *const WORDS[] = {"user.a", "user.a", "user.b", "user.", "trusted.a", "system.posix_acl_access", "queue", ""};

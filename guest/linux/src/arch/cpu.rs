@@ -172,9 +172,12 @@ impl Cpu {
         }
         let (vendor, signature) = self.model();
         let (family, model) = (signature >> 8 & 15, signature >> 4 & 15 | signature >> 12 & 0xf0);
+        let (stepping, level) = (signature & 15, self.cpuid(0, 0)[0]);
         alloc::format!(
             "processor\t: 0\nvendor_id\t: {vendor}\ncpu family\t: {family}\nmodel\t\t: {model}\nmodel name\t: lockstep\n\
-             cpu MHz\t\t: 1000.000\ncache size\t: 1024 KB\nflags\t\t: {flags}\n\n"
+             stepping\t: {stepping}\ncpu MHz\t\t: 1000.000\ncache size\t: 1024 KB\nphysical id\t: 0\nsiblings\t: 1\n\
+             core id\t\t: 0\ncpu cores\t: 1\napicid\t\t: 0\ninitial apicid\t: 0\nfpu\t\t: yes\ncpuid level\t: {level}\n\
+             flags\t\t: {flags}\nclflush size\t: 64\ncache_alignment\t: 64\n\n"
         )
     }
 }

@@ -281,6 +281,13 @@ impl Dentry {
         if path.is_empty() { b"/".to_vec() } else { path }
     }
 
+    /// The path that the root of its mount has in its file system.
+    pub fn bound_path(&self) -> Vec<u8> {
+        let Some(source) = &self.mount.source else { return b"/".to_vec() };
+        let root = source.ancestors().take_while(|above| above.shares_mount(source)).last();
+        source.path_from(root.as_deref())
+    }
+
     /// Its path as the links in `/proc` show it.
     pub fn shown_path(&self) -> Answer<Vec<u8>> {
         let path = [self.path().as_slice(), if self.is_removed() { b" (deleted)" } else { b"" }].concat();

@@ -15,7 +15,9 @@ use lockstep_ext4::{Device, DeviceError};
 use lockstep_runtime::single::Single;
 use lockstep_runtime::{gate, pv, report};
 
+use super::block_device::BlockDevice;
 use super::group_commit;
+use crate::memory::disk_use::{self, DiskUse};
 use crate::memory::{frames, heap};
 use crate::sched::{self, WaitQueue};
 use crate::vitals;
@@ -41,6 +43,8 @@ struct Behind {
 
 struct Requests {
     disk: RefCell<lockstep_disk::Disk>,
+    /// The requests in flight, each with its part and the time of its submission.
+    submitted: RefCell<BTreeMap<u64, (Rc<BlockDevice>, u64)>>,
     /// Completed requests, for the threads that have submitted them.
     done: RefCell<BTreeMap<u64, Result<Operation, DiskError>>>,
     behind: RefCell<BTreeMap<u64, Behind>>,
@@ -63,7 +67,7 @@ static REQUESTS: Single<Option<Rc<Requests>>> = Single::new(None);
 pub struct Disk {
     requests: Rc<Requests>,
     first: u64,
-    sectors: u64,
+    device: Rc<BlockDevice>,
     failed: FailedInodes,
     /// The status sector, if this part is a named volume.
     status: Option<u64>,
@@ -74,10 +78,11 @@ pub struct Disk {
 /// Finds the machine's disk, if it has one. Called once.
 pub fn find() -> Option<Disk> {
     let disk = RefCell::new(lockstep_disk::Disk::find()?);
-    let (done, behind, discards, failed_discards, discarded_bytes, flushes, completed, unseen, streak) =
+    let (submitted, done, behind, discards, failed_discards, discarded_bytes, flushes, completed, unseen, streak) =
         Default::default();
     let requests = Rc::new(Requests {
         disk,
+        submitted,
         done,
         behind,
         discards,
@@ -90,7 +95,7 @@ pub fn find() -> Option<Disk> {
     });
     *REQUESTS.borrow_mut() = Some(requests.clone());
     let sectors = requests.disk.borrow().shape().sectors;
-    Some(Disk { requests, first: 0, sectors, failed: Rc::default(), status: None, lacked_space: Cell::new(false) })
+    Some(Disk::new(requests, 0, sectors))
 }
 
 /// Whether writes complete before they are stable, so that outputs wait for a flush instead of its thread.
@@ -112,7 +117,7 @@ pub fn discarded_bytes() -> u64 {
 pub fn await_discards() -> u64 {
     let Some(requests) = REQUESTS.borrow_mut().clone() else { return 0 };
     let failures = || requests.discards.borrow().is_empty().then(|| requests.failed_discards.get());
-    sched::wait_uninterrupted(&requests.completed, failures)
+    sched::wait_for_disk(&requests.completed, failures)
 }
 
 /// Wakes the threads whose requests are complete.
@@ -120,6 +125,9 @@ pub fn poll() {
     let Some(requests) = REQUESTS.borrow_mut().clone() else { return };
     let mut any = false;
     while let Some(done) = requests.disk.borrow_mut().poll() {
+        if let Some((device, submitted_ns)) = requests.submitted.borrow_mut().remove(&done.number) {
+            device.complete(&done.operation, submitted_ns);
+        }
         match (requests.behind.borrow_mut().remove(&done.number), done.result) {
             (None, result) if requests.discards.borrow_mut().remove(&done.number) => {
                 if let Err(error) = result {
@@ -171,10 +179,20 @@ pub fn before_run() {
 }
 
 impl Disk {
+    fn new(requests: Rc<Requests>, first: u64, sectors: u64) -> Disk {
+        let device = Rc::new(BlockDevice::default());
+        device.sectors.set(sectors);
+        Disk { requests, first, device, failed: Rc::default(), status: None, lacked_space: Cell::new(false) }
+    }
+
     /// The part that has this many sectors from `first` on.
     pub fn part(&self, first: u64, sectors: u64) -> Disk {
-        let (requests, first) = (self.requests.clone(), self.first + first);
-        Disk { requests, first, sectors, failed: Rc::default(), status: None, lacked_space: Cell::new(false) }
+        Disk::new(self.requests.clone(), self.first + first, sectors)
+    }
+
+    /// This part as monitors see it.
+    pub fn block_device(&self) -> Rc<BlockDevice> {
+        self.device.clone()
     }
 
     /// Makes this part a named volume with this status sector.
@@ -192,7 +210,7 @@ impl Disk {
 
     /// Changes the number of this part's sectors.
     pub fn resize(&mut self, sectors: u64) {
-        self.sectors = sectors;
+        self.device.sectors.set(sectors);
     }
 
     /// Where this part notes the files whose data it could not write. It is complete after a flush.
@@ -240,7 +258,12 @@ impl Disk {
     fn submit(&self, operation: Operation) -> Result<u64, DeviceError> {
         self.wait(false, || (self.requests.disk.borrow().room() > 0).then_some(()));
         self.requests.unseen.set(true);
-        self.requests.disk.borrow_mut().submit(operation).map_err(|(error, _)| fail(error))
+        if let Operation::Read { buffer, .. } = &operation {
+            disk_use::note(DiskUse { read: buffer.len() as u64, ..DiskUse::NONE });
+        }
+        let number = self.requests.disk.borrow_mut().submit(operation).map_err(|(error, _)| fail(error))?;
+        self.requests.submitted.borrow_mut().insert(number, (self.device.clone(), self.device.submit()));
+        Ok(number)
     }
 
     /// Waits until `outcome` has a value. If the disk answers at once, as for early writes, the thread keeps its turn:
@@ -255,7 +278,7 @@ impl Disk {
                 self.requests.streak.update(|streak| if at_once.is_some() { streak.saturating_add(1) } else { 0 });
             }
         }
-        at_once.unwrap_or_else(|| sched::wait_uninterrupted(&self.requests.completed, outcome))
+        at_once.unwrap_or_else(|| sched::wait_for_disk(&self.requests.completed, outcome))
     }
 
     /// Waits until `is_enough` holds of the writes behind.
@@ -326,7 +349,7 @@ impl Device for Disk {
         // A disk without discards refuses the first request.
         let most = u64::from(disk.borrow().shape().most_discard.max(1));
         for sector in (first..end).step_by(most as usize) {
-            sched::wait_uninterrupted(completed, || (discards.borrow().len() < MAX_DISCARDS).then_some(()));
+            sched::wait_for_disk(completed, || (discards.borrow().len() < MAX_DISCARDS).then_some(()));
             let number = self.submit(Operation::Discard { sector, sectors: most.min(end - sector) as u32 })?;
             discards.borrow_mut().insert(number);
         }
@@ -350,7 +373,7 @@ impl Device for Disk {
     }
 
     fn bytes(&self) -> u64 {
-        self.sectors * SECTOR as u64
+        self.device.sectors.get() * SECTOR as u64
     }
 
     fn lacked_space(&self) -> bool {

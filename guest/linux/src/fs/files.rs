@@ -11,6 +11,7 @@ use linux_raw_sys::general::{
     ANON_INODE_FS_MAGIC, F_SEAL_FUTURE_WRITE, F_SEAL_GROW, F_SEAL_WRITE, IN_CLOSE_NOWRITE, IN_CLOSE_WRITE, O_APPEND,
     O_NONBLOCK, O_PATH, O_RDONLY, O_RDWR, O_WRONLY, PIPEFS_MAGIC, POLLIN, POLLOUT, SOCKFS_MAGIC,
 };
+use lockstep_runtime::single::Single;
 
 use crate::clock;
 use crate::errno::{ABSENT, Answer, EAGAIN, EBADF, EFBIG, EINVAL, EISDIR, ENOTTY, EPERM, not_restarted};
@@ -91,6 +92,13 @@ pub struct Open {
     attachments: RefCell<Vec<Rc<dyn Any>>>,
 }
 
+static OPEN: Single<u64> = Single::new(0);
+
+/// The number of open file descriptions.
+pub fn count() -> u64 {
+    *OPEN.borrow_mut()
+}
+
 /// The permissions, user and group that a program has given to a file in no directory.
 struct Ownership(u32, u32, u32);
 
@@ -102,6 +110,7 @@ impl Open {
 
     /// An open file at this place.
     pub fn at(dentry: Option<Rc<Dentry>>, file: Rc<dyn File>, flags: u32) -> Rc<Self> {
+        *OPEN.borrow_mut() += 1;
         Rc::new(Open { file, dentry, flags: Cell::new(flags), position: Cell::new(0), attachments: RefCell::default() })
     }
 
@@ -243,6 +252,7 @@ impl Open {
 
 impl Drop for Open {
     fn drop(&mut self) {
+        *OPEN.borrow_mut() -= 1;
         locks::forget_open(self);
         if !self.is_path() {
             let writes = self.permit(O_WRONLY).is_ok();

@@ -1,5 +1,6 @@
 //! The file tree: the interface of file systems, and the files in use. Nothing here knows the running process.
 
+pub mod block_device;
 mod dentry;
 pub mod discard;
 pub mod disk;

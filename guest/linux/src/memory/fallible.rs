@@ -32,3 +32,13 @@ pub fn text(title: &str, mut lines: impl Iterator<Item = String>) -> Answer<Stri
         all.try_grow(line.len()).map(|()| all + &line).map_err(|_| ENOMEM)
     })
 }
+
+/// These lines one after the other. They may have names of files, which need not be UTF-8.
+pub fn bytes(mut lines: impl Iterator<Item = Vec<u8>>) -> Answer<Vec<u8>> {
+    lines.try_fold(Vec::new(), |mut all, line| {
+        safepoint();
+        all.try_grow(line.len()).map_err(|_| ENOMEM)?;
+        all.extend(line);
+        Ok(all)
+    })
+}

@@ -1,6 +1,7 @@
 //! Memory. This file has the address spaces, and the changes of their areas.
 
 mod area;
+pub mod disk_use;
 pub mod fallible;
 pub mod fault;
 pub mod frames;

@@ -15,6 +15,7 @@ use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use lockstep_heap::for_cache;
 
 use crate::errno::{ABSENT, Answer, ENOMEM, ENOSPC, ENXIO};
+use crate::memory::disk_use::{self, DiskUse};
 use crate::memory::frames::{self, Frame, PAGE};
 use crate::memory::shared_code::SharedCode;
 
@@ -77,6 +78,7 @@ impl Stored {
     fn mark(&self, index: u64) {
         if for_cache(|| self.dirty.borrow_mut().insert(index)) {
             DIRTY.fetch_add(1, Relaxed);
+            disk_use::note(DiskUse { dirtied: PAGE, ..DiskUse::NONE });
         }
     }
 
@@ -84,6 +86,7 @@ impl Stored {
     fn forget_from(&self, first: u64) {
         let gone = self.dirty.borrow_mut().extract_if(first.., |_| true).count();
         DIRTY.fetch_sub(gone as u64, Relaxed);
+        disk_use::note(DiskUse { cancelled: gone as u64 * PAGE, ..DiskUse::NONE });
         self.mapped.borrow_mut().extract_if(first.., |_, _| true).for_each(|(_, copy)| copy.release());
         self.reserved.set((0, 0));
     }

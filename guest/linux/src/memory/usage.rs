@@ -1,6 +1,7 @@
 //! How much memory is in use, and the files of `/proc` that say so.
 
 use alloc::string::String;
+use alloc::vec::Vec;
 use core::fmt::Write;
 use core::ops::Range;
 
@@ -64,6 +65,9 @@ struct Resident {
     anonymous: u64,
     /// Those that somebody else uses too.
     shared: u64,
+    /// Those that are both.
+    shared_anonymous: u64,
+    locked: u64,
     /// The sum of each page's bytes divided by its number of users.
     proportional_bytes: u64,
     /// Pages of the root image, which take none of the guest's memory.
@@ -82,8 +86,8 @@ impl Memory {
     }
 
     /// The addresses of the pages in this range that were accessed.
-    pub fn mapped_pages(&self, range: Range<u64>) -> alloc::vec::Vec<u64> {
-        let mut pages = alloc::vec::Vec::new();
+    pub fn mapped_pages(&self, range: Range<u64>) -> Vec<u64> {
+        let mut pages = Vec::new();
         self.map.each(range, |at, _| pages.push(at));
         pages
     }
@@ -114,6 +118,8 @@ impl Memory {
                 sum.all += 1;
                 sum.anonymous += u64::from(!is_cached);
                 sum.shared += u64::from(users > 1);
+                sum.shared_anonymous += u64::from(users > 1 && !is_cached);
+                sum.locked += u64::from(area.traits.locked);
                 sum.proportional_bytes += PAGE / u64::from(users);
                 sum.never_freed += u64::from(mapping.frame.users() == u32::MAX);
             }
@@ -165,27 +171,32 @@ impl Memory {
     }
 
     /// `/proc/PID/maps`, or `smaps` if `sizes`.
-    pub fn maps(&self, sizes: bool) -> Answer<String> {
-        let describe = |(start, area): (u64, &Area)| {
+    pub fn maps(&self, sizes: bool) -> Answer<Vec<u8>> {
+        fallible::bytes(self.areas().map(|(start, area)| {
             let mut text = area.line(start);
             if sizes {
                 let mut sum = Resident::default();
                 self.count(start, area, &mut sum);
-                text += &lines(&[("Size", (area.end - start) / PAGE), ("KernelPageSize", 1), ("MMUPageSize", 1)]);
-                text += &sum.lines(if area.traits.locked { sum.all } else { 0 });
-                text += &area.flags();
+                let size = lines(&[("Size", (area.end - start) / PAGE), ("KernelPageSize", 1), ("MMUPageSize", 1)]);
+                text.extend([size, sum.lines(), area.flags()].concat().bytes());
             }
             text
-        };
-        fallible::text("", self.areas().map(describe))
+        }))
+    }
+
+    /// `/proc/PID/smaps_rollup`
+    pub fn rollup(&self) -> String {
+        let start = self.areas().next().map_or(0, |(start, _)| start);
+        let end = self.areas().last().map_or(0, |(_, area)| area.end);
+        let range = alloc::format!("{start:08x}-{end:08x} ---p 00000000 00:00 0 ");
+        alloc::format!("{range:72} [rollup]\n{}", self.count_all().lines())
     }
 }
 
 impl Resident {
     /// Pages of files count as clean, and anonymous ones as dirty.
-    fn lines(&self, locked: u64) -> String {
-        let shared_dirty = self.shared.saturating_sub(self.all - self.anonymous);
-        let shared_clean = self.shared - shared_dirty;
+    fn lines(&self) -> String {
+        let (shared_dirty, shared_clean) = (self.shared_anonymous, self.shared - self.shared_anonymous);
         lines(&[
             ("Rss", self.all),
             ("Pss", self.proportional_bytes.div_ceil(PAGE)),
@@ -198,23 +209,23 @@ impl Resident {
             ("AnonHugePages", 0),
             ("Swap", 0),
             ("SwapPss", 0),
-            ("Locked", locked),
+            ("Locked", self.locked),
         ])
     }
 }
 
 impl Area {
     /// Its line in `/proc/PID/maps`.
-    fn line(&self, start: u64) -> String {
+    fn line(&self, start: u64) -> Vec<u8> {
         let letter = |is_on, letter| if is_on { letter } else { '-' };
         let p = self.protection;
         let (read, write, execute) = (letter(p.read, 'r'), letter(p.write, 'w'), letter(p.execute, 'x'));
         let (sharing, offset) = (if self.shared { 's' } else { 'p' }, self.file_offset());
         let (device, inode) = self.file.as_ref().map_or((0, 0), |file| file.identity());
-        let (major, minor) = (device >> 8 & 0xfff, device & 0xff);
         let mut line = alloc::format!("{start:08x}-{:08x} {read}{write}{execute}{sharing} ", self.end);
-        let _ = write!(line, "{offset:08x} {major:02x}:{minor:02x} {inode} ");
-        if self.name.is_empty() { line + "\n" } else { alloc::format!("{line:72} {}\n", user::text(&self.name)) }
+        let _ = write!(line, "{offset:08x} 00:{device:02x} {inode} ");
+        let line = if self.name.is_empty() { line } else { alloc::format!("{line:72} ") };
+        [line.as_bytes(), &user::escaped(&self.name, b"\n"), b"\n"].concat()
     }
 
     /// Its last line in `/proc/PID/smaps`.
@@ -224,7 +235,11 @@ impl Area {
             (p.read, "rd "),
             (p.write, "wr "),
             (p.execute, "ex "),
-            (self.shared, "sh "),
+            (self.shared && self.may_write, "sh "),
+            (true, "mr "),
+            (self.may_write, "mw "),
+            (true, "me "),
+            (self.shared, "ms "),
             (t.grows_down, "gd "),
             (t.locked, "lo "),
             (t.sealed, "sl "),

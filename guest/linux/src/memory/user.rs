@@ -199,3 +199,16 @@ pub fn after_timespec(at: u64) -> Answer<Option<u64>> {
 pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
+
+/// A name as `/proc` shows it: the `special` bytes become a backslash and three octal digits.
+pub fn escaped(name: &[u8], special: &[u8]) -> Vec<u8> {
+    let mut shown = Vec::new();
+    for &byte in name {
+        if special.contains(&byte) {
+            shown.extend(alloc::format!("\\{byte:03o}").bytes());
+        } else {
+            shown.push(byte);
+        }
+    }
+    shown
+}

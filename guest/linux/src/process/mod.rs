@@ -345,6 +345,7 @@ impl Process {
         let was_ending = self.is_ending();
         self.end(SIGKILL);
         if !was_ending {
+            oom::count_kill();
             self.untold_crash.set(Some((incident::Kind::OutOfMemory, SIGKILL)));
         }
     }

@@ -1,6 +1,7 @@
 //! How a process ranks when one must be killed for lack of memory.
 
 use core::cell::Cell;
+use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use linux_raw_sys::general::CAP_SYS_RESOURCE;
 
@@ -10,6 +11,17 @@ use crate::memory::frames;
 
 /// The adjustment that stands for all memory.
 const SCALE: i64 = 1000;
+
+static KILLS: AtomicU64 = AtomicU64::new(0);
+
+/// The number of processes that were killed for lack of memory.
+pub fn kills() -> u64 {
+    KILLS.load(Relaxed)
+}
+
+pub(super) fn count_kill() {
+    KILLS.fetch_add(1, Relaxed);
+}
 
 /// `oom_score_adj`: the thousandths of all memory that are added to a process's size.
 #[derive(Clone, Default)]

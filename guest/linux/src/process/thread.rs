@@ -17,7 +17,7 @@ use crate::arch::float::FloatState;
 use crate::arch::segments::Bases;
 use crate::errno::Answer;
 use crate::fs::Context;
-use crate::memory::{self, user};
+use crate::memory::{self, disk_use, user};
 use crate::process::credentials::Credentials;
 use crate::process::descriptors::Files;
 use crate::process::scheduling::Scheduling;
@@ -30,16 +30,10 @@ use crate::signal::{self, Pending};
 static CURRENT: Single<Option<Rc<Thread>>> = Single::new(None);
 
 static STARTED: AtomicU64 = AtomicU64::new(0);
-static SWITCHES: AtomicU64 = AtomicU64::new(0);
 
 /// The number of threads that were created since boot.
 pub fn started() -> u64 {
     STARTED.load(Relaxed)
-}
-
-/// The number of switches between threads since boot.
-pub fn switches() -> u64 {
-    SWITCHES.load(Relaxed)
 }
 
 /// The running thread.
@@ -356,7 +350,8 @@ impl Task for Thread {
 
     fn charge(&self, ns: u64) {
         let (user_ns, system_ns) = if self.was_in_kernel.get() { (0, ns) } else { (ns, 0) };
-        usage::add(self, Used { user_ns, system_ns, ..Used::default() });
+        let nice_ns = if self.scheduling.get().nice > 0 { user_ns } else { 0 };
+        usage::add(self, Used { user_ns, nice_ns, system_ns, disk: disk_use::take(), ..Used::default() });
         if self.scheduling.get().is_real_time() {
             self.waits.real_time_ns.update(|used| used + ns);
         }
@@ -369,10 +364,12 @@ impl Task for Thread {
         usage::enforce_limits(&self.process, self.waits.real_time_ns.get());
     }
 
+    fn count_switch(&self, waits: bool) {
+        usage::add(self, Used { waits: waits.into(), preemptions: (!waits).into(), ..Used::default() });
+    }
+
     fn save(&self) -> *mut u64 {
         assert!(self.stack.is_intact(), "the kernel stack of thread {} has overflowed", self.id);
-        let waits = self.waits.is_waiting();
-        usage::add(self, Used { waits: waits.into(), preemptions: (!waits).into(), ..Used::default() });
         self.float.save();
         self.float.hide_codes(&self.stack);
         self.bases.set(Bases::read());
@@ -382,7 +379,6 @@ impl Task for Thread {
 
     fn load(self: Rc<Self>) -> u64 {
         *CURRENT.borrow_mut() = Some(self.clone());
-        SWITCHES.fetch_add(1, Relaxed);
         memory::injection::set_interval(self.process.fail_interval.get());
         // The kernel's own threads run in any address space.
         if let Some(memory) = self.process.try_memory() {

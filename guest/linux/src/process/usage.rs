@@ -2,51 +2,92 @@
 
 use alloc::rc::{Rc, Weak};
 use core::cell::Cell;
-use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use linux_raw_sys::general::{
     CLOCK_PROCESS_CPUTIME_ID, CLOCK_THREAD_CPUTIME_ID, RLIMIT_CPU, RLIMIT_RTTIME, SIGKILL, SIGXCPU,
 };
+use lockstep_runtime::single::Single;
 
 use crate::errno::{Answer, EINVAL};
+use crate::memory::disk_use::DiskUse;
 use crate::process::namespace::meant;
 use crate::process::thread::{self, Thread};
 use crate::process::{self, Process};
 use crate::sched;
 use crate::signal::{self, Sent};
 
-static ALL_NS: AtomicU64 = AtomicU64::new(0);
+static ALL: Single<Used> = Single::new(Used::NONE);
 
-/// The processor time that all threads have used since boot.
-pub fn of_all() -> u64 {
-    ALL_NS.load(Relaxed)
+/// What all threads have used since boot.
+pub fn of_all() -> Used {
+    sched::account();
+    *ALL.borrow_mut()
 }
 
-/// Adds to what a thread and its process have used.
+/// Adds to what a thread and its process have used. Once it is inlined, the fields that are 0 cost nothing.
+#[inline(always)]
 pub fn add(thread: &Thread, more: Used) {
     thread.used.update(|used| used + more);
     thread.process.usage.own.update(|used| used + more);
-    ALL_NS.fetch_add(more.ns(), Relaxed);
+    let all = &mut *ALL.borrow_mut();
+    *all = *all + more;
 }
 
-/// What `getrusage` reports.
+/// Counts a call of the running thread that reads a descriptor, with its result.
+pub fn count_read(answer: Answer) {
+    add(&thread::current(), Used { reads: 1, read_bytes: answer.unwrap_or(0), ..Used::NONE });
+}
+
+/// The same for one that writes.
+pub fn count_write(answer: Answer) {
+    add(&thread::current(), Used { writes: 1, written_bytes: answer.unwrap_or(0), ..Used::NONE });
+}
+
+/// What `getrusage` and `/proc` report.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Used {
     /// Processor time in programs.
     pub user_ns: u64,
+    /// The part of that with a positive nice value.
+    pub nice_ns: u64,
     /// Processor time in the kernel.
     pub system_ns: u64,
     /// How often it has left the processor to wait.
     pub waits: u64,
     /// How often it has left the processor although it could run.
     pub preemptions: u64,
-    /// Page faults in its program.
+    /// Page faults in its program that have not needed the disk.
     pub faults: u64,
+    /// Those that have.
+    pub major_faults: u64,
     /// The most pages that one process has had in memory.
     pub most_pages: u64,
+    /// Calls that read a descriptor of any kind, and their bytes.
+    pub reads: u64,
+    pub read_bytes: u64,
+    /// The same for calls that write.
+    pub writes: u64,
+    pub written_bytes: u64,
+    pub disk: DiskUse,
 }
 
 impl Used {
+    pub const NONE: Used = Used {
+        user_ns: 0,
+        nice_ns: 0,
+        system_ns: 0,
+        waits: 0,
+        preemptions: 0,
+        faults: 0,
+        major_faults: 0,
+        most_pages: 0,
+        reads: 0,
+        read_bytes: 0,
+        writes: 0,
+        written_bytes: 0,
+        disk: DiskUse::NONE,
+    };
+
     /// All processor time.
     pub fn ns(self) -> u64 {
         self.user_ns + self.system_ns
@@ -56,14 +97,22 @@ impl Used {
 impl core::ops::Add for Used {
     type Output = Used;
 
+    #[inline(always)]
     fn add(self, other: Used) -> Used {
         Used {
             user_ns: self.user_ns + other.user_ns,
+            nice_ns: self.nice_ns + other.nice_ns,
             system_ns: self.system_ns + other.system_ns,
             waits: self.waits + other.waits,
             preemptions: self.preemptions + other.preemptions,
             faults: self.faults + other.faults,
+            major_faults: self.major_faults + other.major_faults,
             most_pages: self.most_pages.max(other.most_pages),
+            reads: self.reads + other.reads,
+            read_bytes: self.read_bytes + other.read_bytes,
+            writes: self.writes + other.writes,
+            written_bytes: self.written_bytes + other.written_bytes,
+            disk: self.disk + other.disk,
         }
     }
 }

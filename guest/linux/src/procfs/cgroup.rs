@@ -5,15 +5,14 @@ use alloc::format;
 use alloc::string::String;
 
 use super::Content::{Fixed, Text};
-use super::Table;
+use super::{Table, memory};
 use crate::memory::frames::{self, PAGE};
 use crate::memory::pages;
 use crate::process::namespace::shown;
-use crate::process::{self, ids, usage};
-use crate::sched;
+use crate::process::{self, ids, oom, usage};
 
 pub const FILES: Table = &[
-    ("cgroup.controllers", Fixed("cpuset cpu memory pids\n")),
+    ("cgroup.controllers", Fixed("cpuset cpu io memory pids\n")),
     (
         "cgroup.procs",
         Text(|| process::namespace::current().processes().iter().map(|it| format!("{}\n", shown(it.id))).collect()),
@@ -28,6 +27,7 @@ pub const FILES: Table = &[
     ("cpuset.mems", Fixed("0\n")),
     ("cpuset.mems.effective", Fixed("0\n")),
     ("memory.current", Text(|| format!("{}\n", (frames::usage().1 - frames::usage().0) * PAGE))),
+    ("memory.events", Text(|| format!("low 0\nhigh 0\noom {0}\noom_kill {0}\n", oom::kills()))),
     ("memory.high", Fixed("max\n")),
     ("memory.low", Fixed("0\n")),
     ("memory.max", Text(|| format!("{}\n", frames::usage().1 * PAGE))),
@@ -39,8 +39,11 @@ pub const FILES: Table = &[
 ];
 
 fn cpu_stat() -> String {
-    sched::account();
-    format!("usage_usec {}\nnr_periods 0\nnr_throttled 0\nthrottled_usec 0\n", usage::of_all() / 1000)
+    let used = usage::of_all();
+    let [all, user, system] = [used.ns(), used.user_ns, used.system_ns].map(|ns| ns / 1000);
+    format!(
+        "usage_usec {all}\nuser_usec {user}\nsystem_usec {system}\nnr_periods 0\nnr_throttled 0\nthrottled_usec 0\n"
+    )
 }
 
 /// Runtimes subtract `inactive_file`, which can be freed, from what is in use.
@@ -55,5 +58,5 @@ fn memory_stat() -> String {
         ("inactive_file", stored.saturating_sub(dirty)),
         ("active_file", dirty.min(stored)),
     ];
-    rows.iter().map(|(name, pages)| format!("{name} {}\n", pages * PAGE)).collect()
+    rows.iter().map(|(name, pages)| format!("{name} {}\n", pages * PAGE)).chain([memory::faults()]).collect()
 }

@@ -10,12 +10,13 @@ use super::Content::{Fixed, Link, LongText, Setting, Text};
 use super::{Table, mounts};
 use crate::arch::cpu;
 use crate::errno::{Answer, EINVAL};
-use crate::fs::FileId;
 use crate::fs::locks::{self, Lock, Owner};
+use crate::fs::{FileId, block_device};
 use crate::memory::fallible;
 use crate::process::namespace::shown;
-use crate::process::{self, credentials, thread, usage};
-use crate::sched::{Task, load};
+use crate::process::usage::{self, Used};
+use crate::process::{self, credentials, ids, thread};
+use crate::sched::{Task, Waits, load};
 use crate::{clock, sched};
 
 /// The Linux version whose interface is implemented, in part.
@@ -23,22 +24,19 @@ pub const RELEASE: &str = "5.16.0-lockstep";
 /// The unit of times in `/proc`: a hundredth of a second.
 pub const TICK_NS: u64 = 10_000_000;
 
-const CGROUPS: &str = "#subsys_name\thierarchy\tnum_cgroups\tenabled\ncpuset\t0\t1\t1\ncpu\t0\t1\t1\ncpuacct\t0\t1\t1\nmemory\t0\t1\t1\npids\t0\t1\t1\n";
+const CGROUPS: &str = "#subsys_name\thierarchy\tnum_cgroups\tenabled\ncpuset\t0\t1\t1\ncpu\t0\t1\t1\ncpuacct\t0\t1\t1\nblkio\t0\t1\t1\nmemory\t0\t1\t1\npids\t0\t1\t1\n";
 
 pub const FILES: Table = &[
     ("cgroups", Fixed(CGROUPS)),
     // The command line has the first program's environment, which other users must not see.
     ("cmdline", Fixed("\n")),
     ("cpuinfo", Text(|| cpu::get().describe())),
-    ("devices", Fixed("Character devices:\n  1 mem\n  4 ttyS\n  5 /dev/tty\n136 pts\n\nBlock devices:\n")),
-    // Programs see no block devices.
-    ("diskstats", Fixed("")),
+    ("devices", Text(devices)),
     ("filesystems", Text(mounts::kinds)),
     ("loadavg", Text(loadavg)),
     ("locks", LongText(locks)),
     ("modules", Fixed("")),
     ("mounts", Link(|| "self/mounts".into())),
-    ("partitions", Fixed("major minor  #blocks  name\n\n")),
     ("provoke-crash", Setting(|| "DEADLOCK\n".into(), provoke_crash)),
     ("self", Link(|| shown(process::current().id).to_string())),
     ("stat", Text(stat)),
@@ -47,23 +45,22 @@ pub const FILES: Table = &[
     ("version", Text(|| format!("Linux version {RELEASE} (lockstep) (rustc) #1\n"))),
 ];
 
-/// The number of threads that can run, and of all threads.
-fn threads() -> (usize, usize) {
-    process::all().iter().fold((0, 0), |(running, all), process| {
-        let threads = process.threads.borrow();
-        (running + threads.iter().filter(|thread| !thread.waits().is_waiting()).count(), all + threads.len())
-    })
+fn devices() -> String {
+    let characters = "Character devices:\n  1 mem\n  4 ttyS\n  5 /dev/tty\n136 pts\n";
+    format!("{characters}\nBlock devices:\n{} virtblk\n", block_device::MAJOR)
 }
 
-/// Ticks since boot in which threads ran, and in which none did.
-fn busy_and_idle() -> (u64, u64) {
-    sched::account();
-    let busy = usage::of_all();
-    (busy / TICK_NS, clock::now_ns().saturating_sub(busy) / TICK_NS)
+/// The number of the programs' threads whose waits are as wanted.
+fn threads(is_wanted: fn(&Waits) -> bool) -> usize {
+    ids::all_threads().iter().filter(|thread| is_wanted(thread.waits())).count()
+}
+
+fn running() -> usize {
+    threads(|waits| !waits.is_waiting())
 }
 
 fn loadavg() -> String {
-    let (running, all) = threads();
+    let (running, all) = (running(), threads(|_| true));
     let hundredths = load::averages().map(|average| (100 * average + load::ONE / 2) / load::ONE);
     let [short, middle, long] = hundredths.map(|load| format!("{}.{:02}", load / 100, load % 100));
     format!("{short} {middle} {long} {running}/{all} {}\n", process::all().last().map_or(0, |process| process.id))
@@ -84,21 +81,24 @@ fn locks() -> Answer<String> {
 }
 
 fn stat() -> String {
-    let (busy, idle) = busy_and_idle();
-    let times = format!("{busy} 0 0 {idle} 0 0 0 0 0 0");
+    let Used { user_ns, nice_ns, system_ns, waits, preemptions, .. } = usage::of_all();
+    let [user, nice, system] = [user_ns - nice_ns, nice_ns, system_ns].map(|ns| ns / TICK_NS);
+    let [idle, iowait] = sched::idle_ns().map(|ns| ns / TICK_NS);
+    let times = format!("{user} {nice} {system} {idle} {iowait} 0 0 0 0 0");
     format!(
-        "cpu  {times}\ncpu0 {times}\nintr {}\nctxt {}\nbtime {}\nprocesses {}\nprocs_running {}\nprocs_blocked 0\n\
+        "cpu  {times}\ncpu0 {times}\nintr {}\nctxt {}\nbtime {}\nprocesses {}\nprocs_running {}\nprocs_blocked {}\n\
          softirq 0 0 0 0 0 0 0 0 0 0 0\n",
         ring0::interrupts(),
-        thread::switches(),
+        waits + preemptions,
         clock::boot_s(),
         thread::started(),
-        threads().0,
+        running(),
+        threads(Waits::is_waiting_for_disk),
     )
 }
 
 fn uptime() -> String {
-    let (all, idle) = (clock::now_ns() / TICK_NS, busy_and_idle().1);
+    let (all, idle) = (clock::now_ns() / TICK_NS, sched::idle_ns()[0] / TICK_NS);
     format!("{}.{:02} {}.{:02}\n", all / 100, all % 100, idle / 100, idle % 100)
 }
 

@@ -7,8 +7,8 @@ use alloc::vec::Vec;
 use linux_raw_sys::general::CAP_SYS_ADMIN;
 
 use super::Content::{BytesOf, Fixed, Number, SettingOf, Text, TextOf};
-use super::{Subject, Table};
-use crate::errno::{Answer, EINVAL};
+use super::{Subject, Table, disks};
+use crate::errno::{Answer, EINVAL, ESRCH};
 use crate::memory::frames::{self, PAGE};
 use crate::memory::{MOST_AREAS, Memory, injection, page_map, pages, tripwires, usage};
 use crate::process::{self, Process, credentials, oom};
@@ -26,16 +26,27 @@ pub const FILES: Table = &[
 ];
 
 pub const OF_PROCESS: Table = &[
-    ("fail-interval", SettingOf(|subject| format!("{}\n", subject.process.fail_interval.get()), set_fail_interval)),
+    (
+        "fail-interval",
+        SettingOf(|subject| format!("{}\n", subject.process.fail_interval.get()).into(), set_fail_interval),
+    ),
     ("maps", BytesOf(|subject| maps(subject, false))),
     ("oom_score", TextOf(|subject| format!("{}\n", oom::score(&subject.process)))),
-    ("oom_score_adj", SettingOf(|subject| format!("{}\n", subject.process.oom_adjustment.get()), adjust_oom_score)),
+    (
+        "oom_score_adj",
+        SettingOf(|subject| format!("{}\n", subject.process.oom_adjustment.get()).into(), adjust_oom_score),
+    ),
     ("smaps", BytesOf(|subject| maps(subject, true))),
-    ("statm", TextOf(|subject| of(&subject.process, Memory::statm))),
+    ("smaps_rollup", BytesOf(|subject| Ok(subject.process.try_memory().ok_or(ESRCH)?.borrow().rollup().into()))),
+    ("statm", TextOf(statm)),
 ];
 
 fn maps(subject: &Subject, sizes: bool) -> Answer<Vec<u8>> {
-    subject.process.try_memory().map_or(Ok(Vec::new()), |memory| Ok(memory.borrow().maps(sizes)?.into_bytes()))
+    subject.process.try_memory().map_or(Ok(Vec::new()), |memory| memory.borrow().maps(sizes))
+}
+
+fn statm(subject: &Subject) -> String {
+    subject.process.try_memory().map_or("0 0 0 0 0 0 0\n".into(), |memory| memory.borrow().statm())
 }
 
 /// With an interval of 1, a page fault would be retried for ever.
@@ -71,7 +82,17 @@ pub fn status(process: &Process) -> String {
     of(process, Memory::status)
 }
 
+/// The lines about all page faults.
+pub fn faults() -> String {
+    let used = process::usage::of_all();
+    format!("pgfault {}\npgmajfault {}\n", used.faults + used.major_faults, used.major_faults)
+}
+
 fn vmstat() -> String {
     let (free, dirty, injected) = (frames::usage().0, pages::dirty(), injection::count());
-    format!("nr_free_pages {free}\nnr_dirty {dirty}\npswpin 0\npswpout 0\nfail_injected {injected}\n")
+    let ((read, written), faults, kills) = (disks::transferred_kib(), faults(), oom::kills());
+    format!(
+        "nr_free_pages {free}\nnr_dirty {dirty}\npgpgin {read}\npgpgout {written}\npswpin 0\npswpout 0\n{faults}\
+         oom_kill {kills}\nfail_injected {injected}\n"
+    )
 }

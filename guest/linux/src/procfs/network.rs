@@ -8,11 +8,11 @@ use core::net::IpAddr;
 use linux_raw_sys::net::{AF_INET, AF_INET6};
 use lockstep_inet::{Counters, Device, EPHEMERAL_PORTS, Endpoint, MAX_BACKLOG, MAX_BUFFER, Protocol, State};
 
-use super::Content::{Fixed, LongText, Number, Text};
+use super::Content::{Bytes, Fixed, LongText, Number, Text};
 use super::Table;
 use crate::errno::Answer;
+use crate::memory::fallible;
 use crate::memory::frames::PAGE;
-use crate::memory::{fallible, user};
 use crate::net::internet::{self, address};
 use crate::net::{self, interfaces, options, socket, unix};
 
@@ -30,11 +30,12 @@ pub const FILES: Table = &[
     ("net/route", Text(routes)),
     ("net/sockstat", Text(counts)),
     ("net/sockstat6", Text(v6_counts)),
+    ("net/softnet_stat", Text(processed_packets)),
     ("net/tcp", LongText(|| sockets(AF_INET, |protocol| protocol == Protocol::Tcp))),
     ("net/tcp6", LongText(|| sockets(AF_INET6, |protocol| protocol == Protocol::Tcp))),
     ("net/udp", LongText(|| sockets(AF_INET, |protocol| protocol == Protocol::Udp))),
     ("net/udp6", LongText(|| sockets(AF_INET6, |protocol| protocol == Protocol::Udp))),
-    ("net/unix", LongText(unix_sockets)),
+    ("net/unix", Bytes(unix_sockets)),
     ("sys/net/core/rmem_default", Text(|| format!("{}\n", options::USUAL_BUFFER))),
     ("sys/net/core/rmem_max", Number(&options::MOST_BUFFER[0], 2304, i32::MAX as u64)),
     ("sys/net/core/somaxconn", Number(&socket::MOST_WAITING, 0, MAX_BACKLOG as u64)),
@@ -92,15 +93,24 @@ fn sockets(family: u32, is_wanted: fn(Protocol) -> bool) -> Answer<String> {
     fallible::text(head, lines)
 }
 
-fn unix_sockets() -> Answer<String> {
+fn unix_sockets() -> Answer<Vec<u8>> {
     let lines = unix::all().map(|one| {
         let (flags, state) =
             (u32::from(one.state == State::Listen) << 16, if one.state == State::Established { 3 } else { 1 });
-        let name =
-            if one.name.is_empty() { String::new() } else { format!(" {}", user::text(&one.name).replace('\0', "@")) };
-        format!("0000000000000000: 00000002 00000000 {flags:08X} {:04X} {state:02X} {:5}{name}\n", one.kind, one.number)
+        let mut line =
+            format!("0000000000000000: 00000002 00000000 {flags:08X} {:04X} {state:02X} {:5}", one.kind, one.number)
+                .into_bytes();
+        line.extend((!one.name.is_empty()).then_some(b' '));
+        line.extend(one.name.iter().map(|&byte| if byte == 0 { b'@' } else { byte }).chain([b'\n']));
+        line
     });
-    fallible::text("Num       RefCount Protocol Flags    Type St Inode Path\n", lines)
+    fallible::bytes([b"Num       RefCount Protocol Flags    Type St Inode Path\n".to_vec()].into_iter().chain(lines))
+}
+
+/// The other columns are about queues between the devices and the stack, and about other processors. There are none.
+fn processed_packets() -> String {
+    let packets: u64 = interfaces::all().iter().map(|one| one.counters.received_packets).sum();
+    format!("{:08x}{}\n", packets as u32, " 00000000".repeat(12))
 }
 
 /// The TCP, UDP and raw sockets of one version of IP.

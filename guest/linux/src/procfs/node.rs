@@ -1,5 +1,6 @@
 //! Turns the tables of files into a file system.
 
+use alloc::borrow::Cow;
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::rc::Rc;
@@ -12,11 +13,14 @@ use core::sync::atomic::Ordering::Relaxed;
 use linux_raw_sys::general::{CGROUP2_SUPER_MAGIC, O_ACCMODE, O_CLOEXEC, O_RDONLY, PROC_SUPER_MAGIC, SYSFS_MAGIC};
 use lockstep_inet::Device;
 
-use super::{Content, OF_PROCESS, Subject, Table};
+use super::{Content, OF_PROCESS, Subject, Table, disks};
 use crate::clock;
 use crate::errno::{Answer, EACCES, EINVAL, ENOENT, ENOTDIR, EPERM, ESRCH};
+use crate::fs::block_device::BlockDevice;
 use crate::fs::files::{File, OpenLink};
-use crate::fs::{AFTER_DOTS, Attributes, Change, Dentry, Entry, New, Node, Positioned, Space, TYPE, mode, system};
+use crate::fs::{
+    AFTER_DOTS, Attributes, Change, Dentry, Entry, New, Node, Positioned, Space, TYPE, mode, system, volume,
+};
 use crate::memory::fallible;
 use crate::memory::frames::PAGE;
 use crate::net::interfaces::{self, Interface};
@@ -42,12 +46,24 @@ pub struct ProcNode {
     descriptor: Option<u64>,
     /// The interface that `*` in its path stands for.
     device: Option<Device>,
+    /// The block device that its path names.
+    disk: Option<Rc<BlockDevice>>,
 }
 
 impl ProcNode {
     /// The directory with the files of these tables.
     pub(super) fn top(system: u64, tables: &'static [Table], subject: Option<Subject>) -> Rc<dyn Node> {
-        Rc::new(ProcNode { system, tables, path: "", index: 1, content: None, subject, descriptor: None, device: None })
+        Rc::new(ProcNode {
+            system,
+            tables,
+            path: "",
+            index: 1,
+            content: None,
+            subject,
+            descriptor: None,
+            device: None,
+            disk: None,
+        })
     }
 
     /// The process, if this is a process's directory.
@@ -69,29 +85,46 @@ impl ProcNode {
         interfaces::all().into_iter().find(|one| Some(one.device) == self.device).ok_or(ENOENT)
     }
 
+    fn disk(&self) -> Answer<&BlockDevice> {
+        self.disk.as_deref().ok_or(ENOENT)
+    }
+
     fn lists_processes(&self) -> bool {
         self.system == system::PROC && self.subject.is_none() && self.path.is_empty()
     }
 
     /// The files of the tables in this directory. A directory comes once for each file below it.
-    fn children(&self) -> impl Iterator<Item = (&'static str, ProcNode)> {
+    fn children(&self) -> impl Iterator<Item = (Cow<'static, str>, ProcNode)> {
         let listed = self.tables.iter().copied().flatten().zip(1..).filter_map(|((path, content), line)| {
             let rest = if self.path.is_empty() { path } else { path.strip_prefix(self.path)?.strip_prefix('/')? };
             let (name, content) = rest.split_once('/').map_or((rest, Some(content)), |(name, _)| (name, None));
             let path = &path[..path.len() - rest.len() + name.len()];
-            // Threads have no threads.
-            let is_thread = self.subject.as_ref().is_some_and(|subject| subject.task.is_some());
-            let hidden = is_thread && matches!(content, Some(Content::Threads));
+            let is_in_task = self.subject.as_ref().is_some_and(|subject| subject.is_in_task);
+            let hidden = is_in_task && matches!(content, Some(Content::Threads));
             let index = line << 4 | path.matches('/').count() as u64;
             (!hidden).then(|| (name, ProcNode { path, index, content, ..self.clone() }))
         });
-        listed.flat_map(|(name, child)| {
-            let of = |one: &Interface| {
-                (interfaces::name(one.device), ProcNode { device: Some(one.device), ..child.clone() })
-            };
-            let expanded = if name == "*" { interfaces::all().iter().map(of).collect() } else { Vec::new() };
-            expanded.into_iter().chain((name != "*").then_some((name, child)))
+        listed.flat_map(|(name, child)| match child.instances(name) {
+            Some(instances) => instances.into_iter().chain(None),
+            None => Vec::new().into_iter().chain(Some((name.into(), child))),
         })
+    }
+
+    /// This file for each device that its name in a table stands for. `None`: the name is literal.
+    fn instances(&self, name: &str) -> Option<Vec<(Cow<'static, str>, ProcNode)>> {
+        let of_interface = |one: Interface| {
+            (interfaces::name(one.device).into(), ProcNode { device: Some(one.device), ..self.clone() })
+        };
+        let of_disks = |name: fn(&BlockDevice) -> String| {
+            let all = volume::devices().into_iter();
+            all.map(|disk| (name(&disk).into(), ProcNode { disk: Some(disk), ..self.clone() })).collect()
+        };
+        match name {
+            "*" => Some(interfaces::all().into_iter().map(of_interface).collect()),
+            "<disk>" => Some(of_disks(BlockDevice::name)),
+            "<number>" => Some(of_disks(disks::number)),
+            _ => None,
+        }
     }
 
     /// The lowest `count` names in this directory that are numbers, from `first` on.
@@ -118,7 +151,8 @@ impl ProcNode {
 
     /// The file whose name is this number.
     fn numbered(&self, number: u32) -> Answer<Rc<dyn Node>> {
-        let directory = |process, task| Self::top(self.system, OF_PROCESS, Some(Subject { process, task }));
+        let is_in_task = !self.lists_processes();
+        let directory = |process, task| Self::top(self.system, OF_PROCESS, Some(Subject { process, task, is_in_task }));
         let id = meant(number);
         if self.lists_processes() {
             // The directories of threads, and of other containers' processes, are not listed, but exist.
@@ -148,12 +182,13 @@ impl ProcNode {
             Some(DescriptorStates) if self.descriptor.is_some() => mode::REGULAR | 0o444,
             None | Some(EmptyDirectory | Threads) => mode::DIRECTORY | 0o555,
             Some(Descriptors | DescriptorStates) => mode::DIRECTORY | 0o500,
-            Some(Fixed(_) | Text(_) | Content::LongText(_) | TextOf(_) | BytesOf(_) | OfInterface(_) | OfCard(_)) => {
-                mode::REGULAR | 0o444
-            }
+            Some(
+                Fixed(_) | Text(_) | LongText(_) | Bytes(_) | TextOf(_) | BytesOf(_) | OfInterface(_) | OfCard(_)
+                | OfDisk(_),
+            ) => mode::REGULAR | 0o444,
             Some(SecretOf(_)) => mode::REGULAR | 0o400,
             Some(Setting(..) | Number(..) | SettingOf(..)) => mode::REGULAR | 0o644,
-            Some(Link(_) | LinkOfInterface(_) | PlaceOf(_)) => mode::LINK | 0o777,
+            Some(Link(_) | LinkOfInterface(_) | LinkOfDisk(_) | PlaceOf(_)) => mode::LINK | 0o777,
         }
     }
 
@@ -163,9 +198,12 @@ impl ProcNode {
             (Content::Text(text) | Content::Setting(text, _), _) => text().into_bytes(),
             (Content::OfInterface(text), _) => text(&self.interface()?).into_bytes(),
             (Content::OfCard(text), _) if self.device == Some(Device::Card) => text.as_bytes().to_vec(),
+            (Content::OfDisk(text), _) => text(self.disk()?).into_bytes(),
+            (Content::Bytes(bytes), _) => bytes()?,
             (Content::LongText(text), _) => text()?.into_bytes(),
             (Content::Number(number, ..), _) => format!("{}\n", number.load(Relaxed)).into_bytes(),
-            (Content::TextOf(text) | Content::SettingOf(text, _), _) => text(self.subject()?).into_bytes(),
+            (Content::TextOf(text), _) => text(self.subject()?).into_bytes(),
+            (Content::SettingOf(bytes, _), _) => bytes(self.subject()?),
             (Content::BytesOf(bytes) | Content::SecretOf(bytes), _) => bytes(self.subject()?)?,
             (_, Some(descriptor)) => descriptor_state(&self.subject()?.process, descriptor)?.into_bytes(),
             _ => return Err(EINVAL),
@@ -211,7 +249,10 @@ impl Node for ProcNode {
             (Some(Content::Threads), Some(subject)) => subject.process.threads.borrow().len() as u32,
             _ => 0,
         };
-        let instance = self.descriptor.or(self.device.map(|device| device as u64));
+        let instance = self
+            .descriptor
+            .or(self.device.map(|device| device as u64))
+            .or(self.disk.as_ref().map(|disk| disk.index.get()));
         Attributes {
             system: self.system,
             number: instance.map_or(0, |instance| (instance + 1) << 40) | id << 16 | self.index,
@@ -253,7 +294,7 @@ impl Node for ProcNode {
         };
         let mut named = BTreeMap::new();
         for (name, child) in self.children().take_while(|_| position < FIRST_NUMBERED) {
-            named.entry(name).or_insert_with(|| entry(name, &child));
+            named.entry(name).or_insert_with_key(|name| entry(name, &child));
         }
         let named = named.into_values().zip(AFTER_DOTS + 1..).filter(|(_, next)| *next > position);
         let numbers = self.numbers(position.saturating_sub(FIRST_NUMBERED), wanted).map_err(|_| ENOENT)?;
@@ -267,6 +308,7 @@ impl Node for ProcNode {
         match self.content {
             Some(Content::Link(target)) => Ok(target().into_bytes()),
             Some(Content::LinkOfInterface(target)) => Ok(target(&self.interface()?).into_bytes()),
+            Some(Content::LinkOfDisk(target)) => Ok(target(self.disk()?).into_bytes()),
             Some(Content::PlaceOf(_)) => self.leads_to().ok_or(ENOENT)?.shown_path(),
             _ => Err(EINVAL),
         }

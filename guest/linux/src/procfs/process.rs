@@ -14,8 +14,8 @@ use super::kernel::TICK_NS;
 use super::{Subject, Table, memory, mounts};
 use crate::device;
 use crate::errno::{Answer, EINVAL};
+use crate::memory::fallible;
 use crate::memory::frames::PAGE;
-use crate::memory::{fallible, user};
 use crate::process::limits::{INFINITE, Limit, charged};
 use crate::process::namespace::shown;
 use crate::process::usage::Used;
@@ -26,20 +26,22 @@ pub const FILES: Table = &[
     ("auxv", SecretOf(|of| Ok(of.process.program.borrow().auxiliary.clone()))),
     ("cgroup", Fixed("0::/\n")),
     ("cmdline", BytesOf(|of| joined(&of.process.program.borrow().arguments))),
-    ("comm", SettingOf(|of| name(of) + "\n", set_name)),
+    ("comm", SettingOf(|of| [name(of), b"\n".into()].concat(), set_name)),
     ("cwd", PlaceOf(|of| Some(of.process.context.borrow().directory.borrow().clone()))),
     ("environ", SecretOf(|of| joined(&of.process.program.borrow().environment))),
     ("exe", PlaceOf(|of| Some(of.process.program.borrow().file.as_ref()?.0.clone()))),
     ("fd", Descriptors),
     ("fdinfo", DescriptorStates),
+    ("io", SecretOf(|of| Ok(io(of).into()))),
     ("limits", TextOf(limits)),
-    ("mountinfo", TextOf(|of| mounts::list(of, true))),
-    ("mounts", TextOf(|of| mounts::list(of, false))),
+    ("mountinfo", BytesOf(mounts::mountinfo)),
+    ("mounts", BytesOf(mounts::mounts)),
+    ("mountstats", SecretOf(mounts::mountstats)),
     ("net", Link(|| "/proc/net".into())),
     ("root", PlaceOf(|of| Some(of.process.context.borrow().root.borrow().clone()))),
     ("personality", TextOf(|of| format!("{:08x}\n", of.process.personality.get()))),
-    ("stat", TextOf(stat)),
-    ("status", TextOf(status)),
+    ("stat", BytesOf(|of| Ok(stat(of)))),
+    ("status", BytesOf(|of| Ok(status(of)))),
     ("task", Threads),
 ];
 
@@ -49,10 +51,8 @@ fn joined(words: &[Vec<u8>]) -> Answer<Vec<u8>> {
     Ok(all)
 }
 
-fn name(of: &Subject) -> String {
-    user::text(
-        &of.task.and(of.thread()).map_or_else(|| of.process.program.borrow().name.clone(), |thread| thread.name()),
-    )
+fn name(of: &Subject) -> Vec<u8> {
+    of.task.and(of.thread()).map_or_else(|| of.process.program.borrow().name.clone(), |thread| thread.name())
 }
 
 fn set_name(of: &Subject, name: &str) -> Answer<()> {
@@ -65,6 +65,7 @@ fn state(of: &Subject) -> &'static str {
     match of.thread() {
         None => "Z (zombie)",
         Some(_) if of.process.stopped.get() => "T (stopped)",
+        Some(thread) if thread.waits().is_waiting_for_disk() => "D (disk sleep)",
         Some(thread) if thread.waits().is_waiting() => "S (sleeping)",
         Some(_) => "R (running)",
     }
@@ -77,7 +78,19 @@ fn signals(of: &Subject) -> [u64; 5] {
     [own, of.process.pending.borrow().set(), blocked, ignored, caught]
 }
 
-fn stat(of: &Subject) -> String {
+/// As on Linux, that of a process includes the children that it has waited for.
+fn io(of: &Subject) -> String {
+    sched::account();
+    let Used { reads, read_bytes, writes, written_bytes, disk, .. } =
+        of.task.and(of.thread()).map_or(of.process.usage.total(), |thread| thread.used.get());
+    format!(
+        "rchar: {read_bytes}\nwchar: {written_bytes}\nsyscr: {reads}\nsyscw: {writes}\nread_bytes: {}\nwrite_bytes: {}\n\
+         cancelled_write_bytes: {}\n",
+        disk.read, disk.dirtied, disk.cancelled
+    )
+}
+
+fn stat(of: &Subject) -> Vec<u8> {
     sched::account();
     let process = &of.process;
     let (own, children) = (process.usage.own.get(), process.usage.children.get());
@@ -89,17 +102,17 @@ fn stat(of: &Subject) -> String {
     let of_terminal = |terminal: Rc<Terminal>| (device::of_terminal(&terminal), terminal.foreground.get().into());
     let (terminal, foreground) = terminal::of_session(process.session.get()).map_or((0, -1i64), of_terminal);
     // The 52 fields of proc_pid_stat(5). Addresses are hidden.
-    format!(
-        "{} ({}) {} {} {} {} {terminal} {foreground} 0 {} {} 0 0 {} {} {} {} {priority} {} {} 0 {} {} {} {} 0 0 0 0 0 \
+    let rest = format!(
+        ") {} {} {} {} {terminal} {foreground} 0 {} {} {} {} {} {} {} {} {priority} {} {} 0 {} {} {} {} 0 0 0 0 0 \
          {pending} {blocked} {ignored} {caught} 0 0 0 {} 0 {} {} 0 0 0 0 0 0 0 0 0 0 {}\n",
-        shown(of.id()),
-        name(of),
         &state(of)[..1],
         shown(process.parent_id()),
         shown(process.group.get()),
         shown(process.session.get()),
         used.faults,
         children.faults,
+        used.major_faults,
+        children.major_faults,
         used.user_ns / TICK_NS,
         used.system_ns / TICK_NS,
         children.user_ns / TICK_NS,
@@ -114,17 +127,18 @@ fn stat(of: &Subject) -> String {
         scheduling.priority,
         scheduling.policy,
         process.status.get().unwrap_or(0),
-    )
+    );
+    [format!("{} (", shown(of.id())).into(), name(of), rest.into()].concat()
 }
 
-fn status(of: &Subject) -> String {
+fn status(of: &Subject) -> Vec<u8> {
     let process = &of.process;
     let who = of.thread().map_or_else(|| process.credentials.borrow().clone(), |t| t.credentials.borrow().clone());
     let ids = |[real, effective, saved, files]: [u32; 4]| format!("{real}\t{effective}\t{saved}\t{files}");
     let [own, shared, blocked, ignored, caught] = signals(of);
     let Used { waits, preemptions, .. } = of.thread().map_or(process.usage.own.get(), |thread| thread.used.get());
-    format!(
-        "Name:\t{}\nUmask:\t{:04o}\nState:\t{}\nTgid:\t{}\nNgid:\t0\nPid:\t{}\nPPid:\t{}\nTracerPid:\t0\nUid:\t{}\n\
+    let rest = format!(
+        "\nUmask:\t{:04o}\nState:\t{}\nTgid:\t{}\nNgid:\t0\nPid:\t{}\nPPid:\t{}\nTracerPid:\t0\nUid:\t{}\n\
          Gid:\t{}\nFDSize:\t{}\nGroups:\t{}\n{}Threads:\t{}\nSigQ:\t{}/{}\n\
          SigPnd:\t{own:016x}\nShdPnd:\t{shared:016x}\n\
          SigBlk:\t{blocked:016x}\nSigIgn:\t{ignored:016x}\nSigCgt:\t{caught:016x}\nCapInh:\t{:016x}\n\
@@ -132,7 +146,6 @@ fn status(of: &Subject) -> String {
          Cpus_allowed:\t1\nCpus_allowed_list:\t0\n\
          Mems_allowed:\t1\nMems_allowed_list:\t0\nvoluntary_ctxt_switches:\t{waits}\n\
          nonvoluntary_ctxt_switches:\t{preemptions}\n",
-        name(of),
         process.context.borrow().umask.get(),
         state(of),
         shown(process.id),
@@ -153,7 +166,12 @@ fn status(of: &Subject) -> String {
         who.capabilities.ambient,
         u8::from(who.no_new_privileges),
         who.confinement.mode(),
-    )
+    );
+    let name = name(of).into_iter().flat_map(|byte| match byte {
+        b'\n' | b'\\' => byte.escape_ascii().collect(),
+        _ => Vec::from([byte]),
+    });
+    "Name:\t".bytes().chain(name).chain(rest.bytes()).collect()
 }
 
 fn limits(of: &Subject) -> String {

@@ -9,7 +9,7 @@ use super::Content::{Fixed, Number, Setting, Text};
 use super::{RELEASE, Table};
 use crate::dump;
 use crate::errno::Answer;
-use crate::fs::{locks, notify};
+use crate::fs::{files, locks, notify};
 use crate::ipc::pipe;
 use crate::memory::user;
 use crate::net::names::{DOMAIN, HOST, Name};
@@ -17,7 +17,8 @@ use crate::process::{ids, limits};
 use crate::random;
 
 pub const FILES: Table = &[
-    ("sys/fs/file-max", Fixed("9223372036854775807\n")),
+    ("sys/fs/file-max", Text(|| format!("{}\n", i64::MAX))),
+    ("sys/fs/file-nr", Text(|| format!("{}\t0\t{}\n", files::count(), i64::MAX))),
     ("sys/fs/inotify/max_queued_events", Number(&notify::MOST_EVENTS, 0, i32::MAX as u64)),
     ("sys/fs/inotify/max_user_instances", Number(&notify::MOST_QUEUES, 0, i32::MAX as u64)),
     ("sys/fs/inotify/max_user_watches", Number(&notify::MOST_WATCHES, 0, i32::MAX as u64)),

@@ -1,4 +1,4 @@
-//! `/sys`: one processor and the network interfaces. Nothing can be configured.
+//! `/sys` but for its block devices: one processor and the network interfaces. Nothing can be configured.
 
 use alloc::format;
 use alloc::string::String;
@@ -14,8 +14,8 @@ use crate::net::interfaces::{Interface, QUEUE_LENGTH, index, name};
 const LINK_FLAGS: u32 = 0x1_0040;
 
 pub const FILES: Table = &[
-    ("block", EmptyDirectory),
     ("class/net/*", LinkOfInterface(|it| format!("../../devices/virtual/net/{}", name(it.device)))),
+    ("class/power_supply", EmptyDirectory),
     ("devices/system/cpu/cpu0/topology/core_cpus", Fixed("1\n")),
     ("devices/system/cpu/cpu0/topology/core_cpus_list", Fixed("0\n")),
     ("devices/system/cpu/cpu0/topology/core_id", Fixed("0\n")),

@@ -22,7 +22,9 @@ mod wait;
 pub use lock::{Lock, Locked, alone, has_locks, step_aside};
 pub use share::Share;
 pub use timers::{Reminder, Timer, at, at_deadline, cancel, check_alarm};
-pub use wait::{Reason, WaitQueue, Waits, Watcher, end_wait, sleep, wait, wait_uninterrupted, wait_until};
+pub use wait::{
+    Reason, WaitQueue, Waits, Watcher, end_wait, sleep, wait, wait_for_disk, wait_uninterrupted, wait_until,
+};
 
 /// A thread, as far as the scheduler knows it.
 pub trait Task {
@@ -43,6 +45,9 @@ pub trait Task {
 
     /// Called at the end of its time slice, after [`charge`](Self::charge).
     fn end_slice(&self);
+
+    /// Called when it has left the processor: to wait, or although it could run.
+    fn count_switch(&self, waits: bool);
 
     /// Saves the processor's state before a switch. Returns the place for its stack pointer.
     fn save(&self) -> *mut u64;
@@ -102,6 +107,14 @@ pub static SEEN_TICKS: AtomicU64 = AtomicU64::new(0);
 
 /// The time up to which processor time is accounted.
 static ACCOUNTED_NS: AtomicU64 = AtomicU64::new(0);
+
+/// The time in which no thread ran: while none waited for the disk, and while one did.
+static IDLE_NS: Single<[u64; 2]> = Single::new([0; 2]);
+
+/// See [`IDLE_NS`].
+pub fn idle_ns() -> [u64; 2] {
+    *IDLE_NS.borrow_mut()
+}
 
 /// Charges the time since the last call or switch to the running thread.
 pub fn account() {
@@ -196,12 +209,19 @@ pub fn end_thread() -> ! {
 fn switch() {
     account();
     current().share().end_turn(is_slice_over());
+    let (waits, awaits_disk) = (current().waits().is_waiting(), wait::is_disk_awaited());
     let next = next();
     // The time between two threads is charged to neither.
-    ACCOUNTED_NS.store(clock::coarse_ns(), Relaxed);
+    let now_ns = clock::coarse_ns();
+    IDLE_NS.borrow_mut()[usize::from(awaits_disk)] += now_ns - ACCOUNTED_NS.load(Relaxed);
+    ACCOUNTED_NS.store(now_ns, Relaxed);
     let this = SCHEDULER.borrow_mut().current.replace(next.clone()).expect("a thread runs");
     SEEN_TICKS.store(time::ticks(), Relaxed);
-    if Rc::ptr_eq(&this, &next) {
+    let goes_on = Rc::ptr_eq(&this, &next);
+    if waits || !goes_on {
+        this.count_switch(waits);
+    }
+    if goes_on {
         return;
     }
     let save = this.save();

@@ -5,6 +5,7 @@ use alloc::vec::Vec;
 use core::cell::{Cell, RefCell};
 
 use lockstep_heap::TryGrow;
+use lockstep_runtime::single::Single;
 
 use super::{Task, Timer, at_deadline, cancel, current, make_ready, switch};
 use crate::clock::Deadline;
@@ -156,6 +157,24 @@ pub fn wait_uninterrupted<T>(queue: &WaitQueue, mut attempt: impl FnMut() -> Opt
     }
 }
 
+/// The number of threads in [`wait_for_disk`].
+static DISK_WAITERS: Single<usize> = Single::new(0);
+
+/// [`wait_uninterrupted`], which monitors see as a wait for I/O.
+pub fn wait_for_disk<T>(queue: &WaitQueue, attempt: impl FnMut() -> Option<T>) -> T {
+    let thread = current();
+    thread.waits().is_for_disk.set(true);
+    *DISK_WAITERS.borrow_mut() += 1;
+    let answer = wait_uninterrupted(queue, attempt);
+    *DISK_WAITERS.borrow_mut() -= 1;
+    thread.waits().is_for_disk.set(false);
+    answer
+}
+
+pub(super) fn is_disk_awaited() -> bool {
+    *DISK_WAITERS.borrow_mut() > 0
+}
+
 /// Ends a thread's wait with this number, or any with `None`. Returns false if the thread was not in it.
 pub fn end_wait(thread: &Rc<dyn Task>, wait: Option<u64>, reason: Reason) -> bool {
     let woken = thread.waits().end(wait, reason);
@@ -182,6 +201,7 @@ pub enum Reason {
 pub struct Waits {
     number: Cell<u64>,
     waiting: Cell<bool>,
+    is_for_disk: Cell<bool>,
     reason: Cell<Reason>,
     /// The processor time that the thread has used with a real-time policy since its last wait.
     pub real_time_ns: Cell<u64>,
@@ -210,6 +230,11 @@ impl Waits {
     /// Whether the thread waits.
     pub fn is_waiting(&self) -> bool {
         self.waiting.get()
+    }
+
+    /// Whether it waits for the disk.
+    pub fn is_waiting_for_disk(&self) -> bool {
+        self.waiting.get() && self.is_for_disk.get()
     }
 
     /// Why the last wait has ended.

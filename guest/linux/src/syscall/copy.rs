@@ -15,6 +15,7 @@ use crate::ipc::pipe::End;
 use crate::memory::user;
 use crate::paths::contents;
 use crate::process::descriptors::Files;
+use crate::process::usage;
 use crate::syscall::transfer::{self, MOST};
 use crate::{sched, signal};
 
@@ -65,6 +66,8 @@ fn copy(from: &Open, at: u64, out: &Open, out_at: Option<u64>, bytes: u64) -> An
         (_, 1..) => from.notify(IN_ACCESS),
         _ => {}
     }
+    usage::count_read(Ok(total as u64));
+    usage::count_write(Ok(total as u64));
     transfer::written(out, total as u64, 0)
 }
 

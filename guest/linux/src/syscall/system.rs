@@ -108,6 +108,8 @@ pub fn usage_of(used: Used) -> rusage {
     }
     (usage.ru_nvcsw, usage.ru_nivcsw) = (used.waits as _, used.preemptions as _);
     (usage.ru_minflt, usage.ru_maxrss) = (used.faults as _, (used.most_pages * PAGE / 1024) as _);
+    usage.ru_majflt = used.major_faults as _;
+    [usage.ru_inblock, usage.ru_oublock] = [used.disk.read, used.disk.dirtied].map(|bytes| (bytes / 512) as _);
     usage
 }
 

@@ -15,6 +15,7 @@ use crate::fs::files::{MOST_BYTES, Open, Regular};
 use crate::memory::user;
 use crate::paths::contents;
 use crate::process::descriptors::Files;
+use crate::process::usage;
 use crate::{fs, signal};
 
 /// The most bytes that Linux transfers in one call.
@@ -240,7 +241,13 @@ fn transfer(descriptor: u64, buffers: &Buffers, at: Option<u64>, flags: u32, wri
         return Err(EOPNOTSUPP);
     }
     let transfer = Transfer { open: &open, at, flags };
-    if writes { transfer.write(buffers) } else { transfer.read(buffers) }
+    let answer = if writes { transfer.write(buffers) } else { transfer.read(buffers) };
+    if writes {
+        usage::count_write(answer)
+    } else {
+        usage::count_read(answer)
+    }
+    answer
 }
 
 fn single(r: &Registers, positioned: bool, writes: bool) -> Answer {

@@ -17,6 +17,7 @@ use lockstep_ext4::{Error, FileSystem, LOST_AND_FOUND, ROOT};
 use lockstep_runtime::report;
 use lockstep_runtime::single::Single;
 
+use super::block_device::BlockDevice;
 use super::disk::{Disk, FailedInodes};
 use super::inode_cache::InodeCache;
 use super::{Attributes, Change, Dentry, Node, TYPE, is_dots};
@@ -37,6 +38,8 @@ pub(super) type System = FileSystem<Disk>;
 pub struct Volume {
     /// File system number.
     number: u64,
+    /// Its part of the disk.
+    pub device: Rc<BlockDevice>,
     read_only: bool,
     /// Whether listings leave out an empty `lost+found`.
     hides_lost_and_found: Cell<bool>,
@@ -63,6 +66,11 @@ pub(super) fn volumes() -> Vec<Rc<Volume>> {
     VOLUMES.borrow_mut().clone()
 }
 
+/// The devices of all volumes, by their indexes.
+pub fn devices() -> Vec<Rc<BlockDevice>> {
+    VOLUMES.borrow_mut().iter().map(|volume| volume.device.clone()).collect()
+}
+
 /// The volume that a file is on.
 pub fn of(node: &dyn Node) -> Option<Rc<Volume>> {
     node.as_any().downcast_ref::<VolumeNode>().map(|node| node.volume.clone())
@@ -77,14 +85,17 @@ pub(super) fn errno(error: Error) -> Errno {
 
 /// Mounts a file system.
 pub fn mount(disk: Disk, place: &Rc<Dentry>, read_only: bool) -> Answer<Rc<Volume>> {
-    let (read_only, failed) = (read_only || disk.is_read_only(), disk.failed_inodes());
+    let (read_only, failed, device) = (read_only || disk.is_read_only(), disk.failed_inodes(), disk.block_device());
     let system = FileSystem::mount(disk, read_only).map_err(|error| {
         report!("linux: cannot mount the disk: {error}");
         errno(error)
     })?;
     let others = volumes();
+    device.index.set(others.len() as u64);
+    device.is_read_only.set(read_only);
     let volume = Rc::new(Volume {
         number: super::system::FIRST_VOLUME + others.len() as u64,
+        device,
         read_only,
         hides_lost_and_found: Cell::new(false),
         system: Lock::new(system),
