@@ -118,6 +118,27 @@ class NumPy(Suite):
                 --continue-on-collection-errors --rootdir /{self.SITE} /{self.SITE}/{unit.replace(".", "/")}/tests"""
 
 
+class Psutil(Suite):
+    """Many of its tests compare what it finds in `/proc` with what other programs print."""
+
+    name = "psutil"
+    packages = ("python3-psutil", "python3-pytest", "procps", "net-tools", "iproute2")
+    adapters = ("pytest_lines.py",)
+    batch = 8
+    timeout_s = 120
+
+    def units(self) -> Iterable[str]:
+        return "connections", "contracts", "linux", "misc", "posix", "process", "system", "unicode"
+
+    def script(self, unit: str) -> str:
+        site = "/usr/lib/python3/dist-packages"
+        # That test spins until it is preempted, and a guest has no other thread that could do so.
+        endless = "psutil/tests/test_process.py::TestProcess::test_num_ctx_switches"
+        return f"""
+            python3 -m pytest -q -p pytest_lines -p no:cacheprovider --assert=plain --tb=short --deselect {endless} \
+                --rootdir {site} {site}/psutil/tests/test_{unit}.py"""
+
+
 class PostgreSQL(Suite):
     """Debian's server, with the tests from its source package."""
 
@@ -281,4 +302,4 @@ class Ltp(Suite):
             echo; echo =test= main $result"""
 
 
-SUITES = OCaml(), Clang(), Jvm(), PostgreSQL(), Go("1.26.3"), Go("1.19.9"), NumPy(), CPython()
+SUITES = OCaml(), Clang(), Jvm(), PostgreSQL(), Go("1.26.3"), Go("1.19.9"), NumPy(), CPython(), Psutil()
