@@ -184,7 +184,7 @@ fn each_image_of_a_disk_is_a_volume_of_its_own() {
     let said = succeed(at, lockstep_path(), &script(&command, images, SCRIPT));
     let (files, mounted) = said.split_once("Filesystem on\n").expect("df has a heading");
     assert_eq!(files, "Invalid cross-device link\none\n");
-    assert_eq!(mounted, "tmpfs /\ntmpfs /dev\next4 /data\next4 /logs\next4 /data3\n2\n");
+    assert_eq!(mounted, "overlay /\ntmpfs /dev\n/dev/vda /data\n/dev/vdb /logs\n/dev/vdc /data3\n2\n");
     for (image, file, contents) in
         [("second.img", "file", "two\n"), ("third.img", "file", "three\n"), ("third.img", "moved", "one\n")]
     {
