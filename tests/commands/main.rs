@@ -40,6 +40,7 @@ mod power_failures;
 mod predictions;
 mod recovery;
 mod reference;
+mod requests;
 mod secrets;
 mod sick_hosts;
 mod slow_link;

@@ -9,6 +9,7 @@ use super::reader::{self, Reader};
 use super::recovery::{self, Recovery};
 use super::relay::{Orders, Router};
 use super::upkeep::Upkeep;
+use super::writer::own_node::OwnNode;
 use super::writer::{self, NodeProgress, Settings, Writer};
 use super::{Addresses, Batch, MAX_BATCH_BYTES, NodeId, Token};
 use crate::chain::storage::Version;
@@ -367,7 +368,7 @@ async fn write(
 ) {
     let mut input = writer::Input::Start;
     let mut router = Router::new(connections.access.log);
-    let (mut pulse, mut timer) = (Pulse::default(), Timer::default());
+    let (mut pulse, mut timer, mut own_node) = (Pulse::default(), Timer::default(), OwnNode::default());
     loop {
         let (mut actions, mut reached) = (Vec::new(), *progress.borrow());
         let (now, token, mut answered) = (connections.now(), writer.token(), None);
@@ -405,6 +406,7 @@ async fn write(
             }
         }
         connections.defer_answers(&writer, answered);
+        own_node.observe(now, &mut writer, || Some(*connections.links.iter().find(|(_, link)| link.is_local())?.0));
         progress.send_if_modified(|known| std::mem::replace(known, reached) != reached);
         if reached.fenced.is_some() {
             return;

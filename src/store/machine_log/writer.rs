@@ -6,10 +6,11 @@
 //!
 //! Each message costs a node a flush. So only the nodes that formed the last write quorum get new entries at once. The
 //! others are *spares*: they get them after a pause, or when the quorum is late, and take the place of a node that they
-//! overtake.
+//! overtake. The node on the writer's [own host](own_node) stays a spare while the others are about as fast.
 
 mod follower;
 mod kept;
+pub(super) mod own_node;
 
 use super::configuration::{Configuration, Replicas};
 use super::message::{Extent, Reply, ReplyBody, Request, RequestBody};
@@ -135,6 +136,8 @@ pub struct Writer {
     durable: Option<u64>,
     kept: KeptBatches,
     followers: Vec<Follower>,
+    /// It stays a spare until the others are late.
+    fixed_spare: Option<NodeId>,
     /// When the write quorum is late, ns. `None`: it has nothing to do, or the spares have got their entries.
     late_at: Option<u64>,
     /// The arbiter was asked, and has not answered.
@@ -156,6 +159,7 @@ impl Writer {
             base: log.end,
             durable: None,
             kept: KeptBatches::default(),
+            fixed_spare: None,
             late_at: None,
             log,
             awaits_configuration: false,
@@ -261,6 +265,7 @@ impl Writer {
     fn on_tick(&mut self, now: u64, out: &mut Vec<Action>) {
         let mut has_failed = false;
         let is_late = self.late_at.take_if(|late_at| *late_at <= now).is_some();
+        self.fixed_spare.take_if(|_| is_late);
         for which in 0..self.followers.len() {
             let is_needed = is_late && self.followers[which].is_spare;
             if self.followers[which].deadline() <= now {
@@ -330,8 +335,11 @@ impl Writer {
         if self.durable.is_none_or(|before| before < durable) {
             self.durable = Some(durable);
             out.push(Action::Durable { entries: durable });
+            let others = self.configuration.durable(|node| stored(node).filter(|_| Some(node) != self.fixed_spare));
+            self.fixed_spare.take_if(|_| others.is_none());
             for follower in &mut self.followers {
-                follower.is_spare = follower.stored < Some(durable);
+                let is_fixed = Some(follower.member.node) == self.fixed_spare;
+                follower.is_spare = is_fixed || follower.stored < others.or(Some(durable));
             }
         }
         let everywhere = self.followers.iter().map(|follower| follower.stored.unwrap_or(0)).min().unwrap_or(0);

@@ -89,8 +89,9 @@ fn measure(bench: &Bench) -> anyhow::Result<Vec<Cost>> {
 
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let (both, mut rows) = (Both::measure(|| measure(bench))?, Vec::new());
-    let two_thirds = Some(Target::AtMost(2.0 / 3.0));
     for (index, (service, load)) in LOADS.into_iter().enumerate() {
+        // Several clients share their hand-overs.
+        let two_thirds = (load.clients == 1).then_some(Target::AtMost(2.0 / 3.0));
         let calls = format!("{service:?}, {load}: system calls for each");
         rows.extend(both.rows(two_thirds, |costs| Row::new(NAME, &calls, costs[index].calls, "")));
         rows.extend(both.rows(two_thirds, |costs| Row::new(NAME, "  context switches", costs[index].switches, "")));

@@ -223,3 +223,55 @@ fn a_node_that_returns_with_an_older_disk_counts_only_for_what_it_has() {
     store(&mut writer, 1, 1);
     assert_eq!(writer.durable(), Some(0));
 }
+
+/// Appends 20,000 batches, one after the other. Node 0 is on the writer's host, and `delays_ns` says how long each node
+/// takes for a batch. Returns the share of them that node 0 was sent at once, and their times until they were durable.
+fn with_own_node(delays_ns: impl Fn(u64) -> [u64; 3]) -> (f64, Vec<u64>) {
+    const BATCHES: u64 = 20_000;
+    let (mut writer, mut own_node) = (writer(&[0, 1, 2]), own_node::OwnNode::default());
+    writer.settings = Settings::default();
+    let (mut now, mut replies, mut to_own, mut times) = (0, std::collections::BTreeSet::new(), 0, Vec::new());
+    for first in 0..BATCHES {
+        let (began, mut input) = (now, Input::Appended(Batch { first, count: 1, bytes: vec![0; 100].into() }));
+        loop {
+            for action in on(&mut writer, now, input) {
+                let Action::Send { to, request } = action else { continue };
+                let end = match request.body {
+                    RequestBody::Append { batches, .. } => batches.last().unwrap().end(),
+                    _ => writer.nodes().find(|node| node.node == to).unwrap().stored.unwrap(),
+                };
+                to_own += u32::from(to.0 == 0 && now == began);
+                replies.insert((now + delays_ns(first)[to.0 as usize], to, end));
+            }
+            own_node.observe(now, &mut writer, || Some(NodeId(0)));
+            if writer.durable() > Some(first) {
+                break times.push(now - began);
+            }
+            let deadline = writer.next_deadline().unwrap().max(now);
+            (now, input) = match replies.first().copied().filter(|(at, ..)| *at <= deadline) {
+                Some(reply @ (at, from, end)) => {
+                    replies.remove(&reply);
+                    let body = ReplyBody::Stored { start: 0, end, full: false, damaged: None };
+                    (at, Input::Received { from, reply: Reply { token: writer.token(), body } })
+                }
+                None => (deadline, Input::Tick),
+            };
+        }
+    }
+    (f64::from(to_own) / BATCHES as f64, times)
+}
+
+#[test]
+fn the_own_node_is_a_spare_only_while_the_others_are_about_as_fast() {
+    let mean = |times: &[u64]| times.iter().sum::<u64>() / times.len() as u64;
+    let (share, times) = with_own_node(|_| [800_000, 1_000_000, 1_100_000]);
+    assert!(share < 0.02 && mean(&times) < 1_120_000, "{share}, {}", mean(&times));
+    let (share, times) = with_own_node(|_| [800_000, 1_000_000, 3_000_000]);
+    assert!(share > 0.95 && mean(&times) < 1_050_000, "{share}, {}", mean(&times));
+}
+
+#[test]
+fn the_own_node_takes_the_place_of_one_that_falls_silent_after_one_late_batch() {
+    let (_, times) = with_own_node(|batch| [800_000, 1_000_000, if batch < 19_950 { 1_000_000 } else { 1 << 40 }]);
+    assert_eq!(Vec::from_iter(times.iter().filter(|time| **time > 1_000_000)), [&10_800_000]);
+}
