@@ -75,6 +75,7 @@ fn every_view_of_a_cluster_names_its_faults_and_what_the_next_loss_would_stop() 
     const STATUS: &str = "lockstep cluster status";
     let (computers, _registry) = cluster();
     has_no_trouble(&computers);
+    shows(&computers, "lockstep cluster status | head -n 1", &["db is up.\n"]);
     let receiver = Receiver::beside(&computers);
     computers.run("a", &format!("lockstep cluster notify {0} --ping {0} --interval 2s", receiver.url()));
     let metrics = metrics_have(&computers, &[r#"_protected{vm="db",host="a"} 1"#, "_volume_available_bytes{"]);
@@ -89,7 +90,7 @@ fn every_view_of_a_cluster_names_its_faults_and_what_the_next_loss_would_stop() 
 
     computers.run("a", "lockstep exec db -- touch /data/sick");
     shows(&computers, "lockstep vms", &["db  unhealthy "]);
-    computers.refuses("a", "lockstep cluster status --check", "now: VM db: it is unhealthy");
+    computers.refuses("a", "lockstep cluster status --check", "Cause: VM db: it is unhealthy");
     computers.run("a", STATUS);
     receiver.item("finding", "VM db: it is unhealthy");
     computers.run("a", "lockstep exec db -- rm /data/sick");
@@ -105,7 +106,7 @@ fn every_view_of_a_cluster_names_its_faults_and_what_the_next_loss_would_stop() 
 
     let agent = object(&computers, "lockstep hosts --json | tail -n 1")["agent"]["process"]["pid"].clone();
     computers.run("c", &format!("echo nonsense >/etc/lockstep/agent.toml; kill {agent}"));
-    shows(&computers, "lockstep cluster status | grep '^c: its agent has ended'", &["agent.toml"]);
+    shows(&computers, "lockstep cluster status | grep '^Cause: c: its agent has ended'", &["agent.toml"]);
     computers.run("c", "rm /etc/lockstep/agent.toml");
 
     receiver.item("resolved", "VM db: it is unhealthy");
@@ -123,7 +124,7 @@ fn every_view_of_a_cluster_names_its_faults_and_what_the_next_loss_would_stop() 
     shows(&computers, STATUS, &["c: its disk is failing"]);
 
     ["b", "c"].into_iter().for_each(|host| computers.crash(host));
-    shows(&computers, STATUS, &["Start b, c", "lockstep cluster recover"]);
+    shows(&computers, STATUS, &["It is unknown whether the services are up.", "To do: Start b, c", "lockstep cluster recover"]);
     metrics_have(&computers, &["lockstep_cluster_majority 0"]);
     receiver.item("finding", "a: it reaches no majority");
 }

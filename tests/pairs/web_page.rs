@@ -51,7 +51,12 @@ fn a_browser_shows_what_happened_to_a_vm_also_after_its_host_has_died() {
     let titles = ["<b>Protected again<", "<b>Took over<", "<b>Peer lost<", "<b>Protected<"];
     let places = titles.map(|title| page.find(title));
     assert!(places.is_sorted() && places[0].is_some(), "{places:?}\n{page}");
-    assert!(page.contains("vm is protected") && page.contains("Timer ticks"), "{page}");
+    assert!(
+        page.contains("<title>vm is up.<")
+            && page.contains(r#"vm is <span class="protected">"#)
+            && page.contains("Timer ticks"),
+        "{page}"
+    );
 
     let (status, answer) = ask(&sites[1], "POST /api/vms/vm/switch", &format!("Origin: http://{}\r\n", sites[1]));
     assert_eq!(status, 200, "{answer}");
@@ -140,7 +145,7 @@ fn every_daemon_tells_how_it_is() {
         });
     }
 
-    // The headline names each state, the worst first.
+    // The headline names what is down, and the line below it each state, the worst first.
     agents.does("protect alone --memory 64 --backups 0 --guest idle").unwrap();
     agents.does("protect broken --memory 64 --no-wait --backups 0 --guest probe-crash -- triple").unwrap();
     eventually("it has crashed", || {
@@ -148,6 +153,26 @@ fn every_daemon_tells_how_it_is() {
         (vm["ended"].is_string() && vm["state"] == "down").then_some(())
     });
     let page = browse(&format!("{}/#web", sites[0]), "--dump-dom");
-    assert!(page.contains("<title>1 of 3 VMs is down, 1 is unprotected<"), "{page}");
+    assert!(page.contains("<title>2 of 3 services are up. Down: broken.<"), "{page}");
+    assert!(page.contains(r#"1 of 3 VMs is <span class="down">down</span>, 1 is <span class="unp"#), "{page}");
+    assert!(page.contains("<dd>The application has failed, not the cluster. See why: lockstep logs broken<"), "{page}");
     assert!(page.contains(r#"data-is="image">transcript<"#) && page.contains(r#"data-is="uptime">"#), "{page}");
+
+    // What the page can stop, each daemon's can start.
+    let post = |site: &str, path: &str| ask(site, &format!("POST /api/vms/{path}"), "");
+    assert_eq!([post(&sites[2], "alone/start").0, post(&sites[2], "nothing/start").0], [409, 404]);
+    for (number, site) in sites.iter().enumerate() {
+        let is = |field: &str, value: serde_json::Value| {
+            eventually(field, || (json(site, "/api/cluster")["vms"][0][field] == value).then_some(()));
+        };
+        eventually("it takes the stop", || (post(site, "alone/stop").0 == 200).then_some(()));
+        is("stopped", true.into());
+        if number == 0 {
+            let page = browse(&format!("{site}/#alone"), "--dump-dom");
+            assert!(page.contains(r#"<button id="stop" hidden="">Stop</button><button id="start">"#), "{page}");
+        }
+        let (status, answer) = post(site, "alone/start");
+        assert_eq!(status, 200, "{answer}");
+        is("state", "unprotected".into());
+    }
 }

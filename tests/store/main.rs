@@ -20,6 +20,7 @@ mod s3;
 mod sick_disks;
 mod small_disk;
 mod stale_log;
+mod starting;
 mod starved;
 mod transfer;
 mod usage;

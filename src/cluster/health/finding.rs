@@ -286,17 +286,34 @@ fn name_of(service: Service) -> &'static str {
     }
 }
 
+/// What to do without the arbiters' majority, while these members do not answer.
+pub(super) fn way_to_majority(silent: &[String]) -> String {
+    format!(
+        "Start {}. If their addresses have changed: lockstep cluster readdress. If a majority of the hosts is gone for \
+         good, run `lockstep cluster recover` on one that is left",
+        silent.join(", ")
+    )
+}
+
+/// What is wrong with a disk, without the remedy.
+pub(super) fn sick_disk(path: Option<&str>, fault: &DiskFault) -> String {
+    let place = path.map(|path| format!(" ({path})")).unwrap_or_default();
+    match fault {
+        DiskFault::Full => format!("its disk is full{place}"),
+        DiskFault::Hung { seconds: None } => format!("its disk is hung{place}"),
+        DiskFault::Hung { seconds: Some(seconds) } => {
+            format!("its disk is hung{place}: a write has waited for {seconds} s")
+        }
+        DiskFault::Failing { error } => format!("its disk is failing{place}: {error}"),
+    }
+}
+
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         use Problem::*;
         match self {
             NoRecords { error, silent } if silent.is_empty() => f.write_str(error),
-            NoRecords { error, silent } => write!(
-                f,
-                "{error}. Start {}. If their addresses have changed: lockstep cluster readdress. If a majority of the \
-                 hosts is gone for good, run `lockstep cluster recover` on one that is left",
-                silent.join(", ")
-            ),
+            NoRecords { error, silent } => write!(f, "{error}. {}", way_to_majority(silent)),
             LossNotSurvived { machines, harm } => write!(f, "if {} is lost now, {harm}", machines.join(" or ")),
             NotificationsFail { waiting, error } => write!(
                 f,
@@ -314,18 +331,12 @@ impl fmt::Display for Problem {
                 write!(f, "it does not answer. If it is gone for good: lockstep cluster remove {member}")
             }
             SickDisk { path, fault } => {
-                let place = path.as_ref().map(|path| format!(" ({path})")).unwrap_or_default();
-                match fault {
-                    DiskFault::Full => write!(f, "its disk is full{place}: make room on it"),
-                    DiskFault::Hung { seconds } => {
-                        let wait =
-                            seconds.map(|seconds| format!(": a write has waited for {seconds} s")).unwrap_or_default();
-                        write!(f, "its disk is hung{place}{wait}. See its kernel's log (dmesg)")
-                    }
-                    DiskFault::Failing { error } => {
-                        write!(f, "its disk is failing{place}: {error}. Repair or replace it, and reboot")
-                    }
-                }
+                let remedy = match fault {
+                    DiskFault::Full => ": make room on it",
+                    DiskFault::Hung { .. } => ". See its kernel's log (dmesg)",
+                    DiskFault::Failing { .. } => ". Repair or replace it, and reboot",
+                };
+                write!(f, "{}{remedy}", sick_disk(path.as_deref(), fault))
             }
             NoInodes { path } => write!(f, "its disk has no inodes left ({path}): delete files on it (df -i)"),
             Slow { peer, symptom } => {

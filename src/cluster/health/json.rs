@@ -30,6 +30,7 @@ pub fn assessed_vm_json(seen: &Observation, health: &Assessment, name: &str) -> 
     json["state"] = json!(vm.state);
     json["address"] = json!(seen.addresses.get(name));
     json["verifies_outputs"] = json!(seen.pairs.get(name).map(|pair| pair.verifies_outputs));
+    json["project"] = json!(super::services::project(&seen.view.vms[name]));
     json["stopped"] = json!(vm.is_stopped);
     json["if_lost"] = json!(vm.if_lost);
     json["findings"] = json!(health.about(Subject::Vm(name.into())).collect::<Vec<_>>());

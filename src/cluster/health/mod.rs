@@ -22,13 +22,22 @@
 //! | `machines` | which process is on which machine, and what is wrong with each machine |
 //! | `storage` | the state of volumes and machine logs |
 //! | `vms` | the state of VMs |
+//! | `availability` | which services are up |
+//! | `remedy` | what to do about a finding |
+//! | `brief` | shortens long lists |
+//! | `headline` | what a report says first |
 //! | `check` | reads the records, and has all processes asked |
 //! | `summary` | a VM's image, ports and uptime |
 //! | [`json`] | hosts, VMs and events as `--json` and the HTTP API show them |
 //! | `notifications` | tells the operator of failovers and findings |
 
+mod availability;
+#[doc(hidden)]
+pub mod brief;
 mod check;
 mod finding;
+#[doc(hidden)]
+pub mod headline;
 pub mod json;
 #[doc(hidden)]
 pub mod kernels;
@@ -42,6 +51,7 @@ mod observation;
 mod progress;
 #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
 mod receivers;
+mod remedy;
 mod safe_mode;
 #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
 mod scheduled;
@@ -70,6 +80,7 @@ pub use vms::{VmHealth, VmState};
 
 pub use crate::local_system::report::Daemon;
 
+use self::headline::Headline;
 use self::machines::Machines;
 use self::survival::Dependencies;
 
@@ -91,6 +102,12 @@ impl Assessment {
     /// Whether something does not work, or a loss would not be survived that the cluster is set up to survive.
     pub fn has_trouble(&self) -> bool {
         self.findings.iter().any(|finding| finding.severity() > Severity::Notice)
+    }
+
+    /// What a report on it says first. It must be the assessment of `seen`.
+    #[doc(hidden)]
+    pub fn headline(&self, seen: &Observation) -> Headline {
+        Headline::of(seen, &self.vms, &self.findings)
     }
 
     /// The findings about one subject.

@@ -12,8 +12,13 @@ use crate::spec::program::Program;
 use crate::state::replica_status::{Figures, status_of};
 use crate::state::{View, Vm};
 
-fn program(vm: &Vm) -> Option<Program> {
+pub(super) fn program(vm: &Vm) -> Option<Program> {
     vm.spec.as_ref()?.is.guest.as_ref()?.program().ok()
+}
+
+/// The project of Compose to which a VM belongs.
+pub(super) fn project(vm: &Vm) -> Option<String> {
+    Some(program(vm)?.service?.split_once('/')?.0.into())
 }
 
 /// What the kernels of shared VMs say about their services, by VM.
@@ -34,11 +39,10 @@ pub(super) fn problem(status: &ServiceStatus) -> Option<Problem> {
 
 /// The services that the last boot has left down.
 pub(super) fn left_down(vm: &Vm, shown: &[ServiceStatus]) -> Vec<Problem> {
-    let program = program(vm).unwrap_or_default();
-    let project = program.service.as_deref().and_then(|label| label.split('/').next()).unwrap_or_default();
+    let (program, project) = (program(vm).unwrap_or_default(), project(vm).unwrap_or_default());
     let has_not_run = |name: &str| shown.iter().any(|it| it.name == name && !it.is_running && it.end.is_none());
     let down = program.skipped_at_boot().filter(|it| has_not_run(&it.name) && !program.is_job(&it.name));
-    down.map(|it| Problem::ServiceLeftDown { project: project.into(), service: it.name.clone() }).collect()
+    down.map(|it| Problem::ServiceLeftDown { project: project.clone(), service: it.name.clone() }).collect()
 }
 
 /// Whether each service of a VM runs and passes its health check. One that was not observed is left out.

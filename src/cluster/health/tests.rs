@@ -595,3 +595,103 @@ fn a_slow_host_or_link_is_named_with_what_was_observed() {
     );
     assert!(!hole.findings.iter().any(|it| matches!(it.problem, Problem::ServiceSilent { .. })), "no daemon is blamed");
 }
+
+fn headline(seen: &Observation) -> headline::Headline {
+    assess(seen).headline(seen)
+}
+
+/// Three hosts, of which `a` and `b` have so many VMs like `db`, each with a volume and a log.
+fn with_vms(count: usize) -> Observation {
+    let mut seen = cluster(3);
+    let (db, log, data) = (vm(&mut seen).clone(), seen.catalogue.logs["db"].clone(), seen.catalogue.volumes["data"].clone());
+    for name in (1..count).map(|number| format!("vm{number:02}")) {
+        Arc::make_mut(&mut seen.view).vms.insert(name.clone(), db.clone());
+        seen.catalogue.logs.insert(name.clone(), log.clone());
+        let mut volume = data.clone();
+        volume.owner.as_mut().unwrap().metadata = json!({ "vm": name });
+        seen.catalogue.volumes.insert(name, volume);
+    }
+    seen
+}
+
+#[test]
+fn with_a_host_down_the_headline_has_the_services_the_cause_and_the_step_and_repeats_nothing() {
+    let mut seen = with_vms(25);
+    assert_eq!(headline(&seen), headline::Headline { text: "All 25 services are up.".into(), ..Default::default() });
+    kill_c(&mut seen);
+    seen.catalogue.volumes.values_mut().for_each(|volume| _ = volume.chain.members.pop());
+    let (health, said) = (assess(&seen), headline(&seen));
+    assert_eq!(said.text, "All 25 services are up, but at risk.");
+    assert_eq!(said.cause.unwrap(), "c does not answer");
+    assert!(said.step.unwrap().starts_with("Start it"));
+    let [detail] = &said.details[..] else { panic!("{:#?}", said.details) };
+    assert!(detail.text.contains("2 of 3 copies") && detail.text.contains("vm01, vm02, vm03 and 21 more"), "{detail:?}");
+    let harm = "the arbiters have no majority; the logs of 25 VMs have no quorum";
+    assert_eq!(brief::harms(&health.machines["a"].if_lost), harm);
+    assert_eq!(brief::losses(&health.findings), [format!("if a or b is lost now, {harm}")]);
+}
+
+#[test]
+fn a_service_is_up_only_if_that_was_observed() {
+    let says = |text: &str, fault: fn(&mut Observation)| {
+        let mut seen = cluster(3);
+        fault(&mut seen);
+        assert_eq!(headline(&seen).text, text);
+    };
+    says("db is up.", |_| ());
+    says("No service is up. No answer: db.", |seen| seen.figures.clear());
+    says("No service is up. No answer: db.", |seen| drop(seen.figures.insert("a".into(), Err(String::new()))));
+    says("No service is up. Starting: db.", |seen| status(seen, "a").guest = GuestState::Starting);
+    says("No service is up. Starting: db.", |seen| status(seen, "a").health = Some(Health::Starting));
+    says("No service is up. Down: db.", |seen| status(seen, "a").health = Some(Health::Unhealthy));
+    says("No service is up. Down: db.", |seen| status(seen, "a").guest = GuestState::Paused);
+    says("No service is up. Down: db.", |seen| status(seen, "a").guest = GuestState::Ended(String::new()));
+    says("No service is up. Down: db.", kill_c);
+    says("It is unknown whether the services are up.", |seen| (seen.error, seen.view) = (Some("?".into()), Arc::default()));
+}
+
+#[test]
+fn services_that_share_a_vm_are_counted_singly() {
+    let options = "--compose-service=shop/db --pod=db:restart=always --pod=web:restart=always --pod=job:image=x \
+                   --pod-started=db --pod-started=web --pod-started=job";
+    let mut seen = cluster(3);
+    let guest = Guest { options: options.split(' ').map(String::from).collect(), ..Guest::default() };
+    vm(&mut seen).spec.as_mut().unwrap().is.guest = Some(guest);
+    assert!(headline(&seen).text.starts_with("No service is up. No answer: "));
+    let services = json!([
+        { "name": "db", "is_running": true },
+        { "name": "web", "is_restarting": true, "end": "exited with status 1" },
+        { "name": "job", "end": "exited with status 0" },
+    ]);
+    seen.services.insert("db".into(), serde_json::from_value(services).unwrap());
+    let said = headline(&seen);
+    assert_eq!(said.text, "1 of 2 services is up. Down: shop-web. 1 more is stopped.");
+    assert!(said.step.unwrap().ends_with("lockstep compose -p shop logs web"));
+}
+
+#[test]
+fn an_application_that_keeps_crashing_is_no_weakness_of_the_cluster_but_a_lost_vm_is() {
+    let with = |is: Placement| {
+        let mut seen = with_vms(2);
+        let db = vm(&mut seen);
+        (db.sides, db.placement) = (Vec::new(), Some(Versioned { is, version: 0 }));
+        let spec = &mut db.spec.as_mut().unwrap().is;
+        (spec.restart, spec.guest) = (true, Some(Guest::default()));
+        seen
+    };
+    let unrecorded = Placement { crashes: 3, boot: Some(0), primary: Some("a".into()), ..Placement::default() };
+    let ended = Placement { ended: Some("the guest ended with code 1".into()), ..unrecorded.clone() };
+    let booting = Placement { boot: Some(1), backup: Some("b".into()), ..unrecorded.clone() };
+    for placement in [unrecorded.clone(), ended.clone(), booting] {
+        let seen = with(placement);
+        let (health, said) = (assess(&seen), headline(&seen));
+        assert_eq!((dispensable(&health).as_str(), health.survives, health.has_trouble()), ("abc", 1, true));
+        assert_eq!(said.text, "1 of 2 services is up. Down: db.");
+        assert_eq!(said.step.unwrap(), "The application has failed, not the cluster. See why: lockstep logs db");
+    }
+    assert_eq!(assess(&with(Placement { lost: Some(1), ..unrecorded })).survives, 0);
+
+    let mut seen = with(ended);
+    seen.daemons.remove("c");
+    assert!(headline(&seen).cause.unwrap().starts_with("VM db"), "the host does not explain the first line");
+}

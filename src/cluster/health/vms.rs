@@ -88,6 +88,8 @@ pub struct VmHealth {
     /// The inodes of its volumes, as far as they were observed.
     #[doc(hidden)]
     pub inodes: VolumeInodes,
+    /// Whether it is down because its application has failed, and not for a fault of the cluster.
+    pub(super) has_failed: bool,
 }
 
 /// Adds the dependencies and the findings of all VMs. Those of their volumes and logs must be there.
@@ -101,7 +103,12 @@ pub(super) fn examine(
     for (name, vm) in &seen.view.vms {
         let case = Case { seen, times, machines, name, vm };
         let (mut problems, mut advice) = (Vec::new(), advice_with(&seen.view, times, name));
+        let has_failed = case.has_failed(advice.is_some());
         match vm.runner() {
+            // Its replicas are ending too, and no loss can harm it any more.
+            Some(runner) if case.status(runner).is_some_and(|it| matches!(it.guest, GuestState::Ended(_))) => {
+                problems = case.outages(runner, &mut dependencies.stopped);
+            }
             Some(runner) => {
                 problems = case.outages(runner, &mut dependencies.stopped);
                 dependencies.others.push(case.dependency(runner, &mut problems));
@@ -120,8 +127,9 @@ pub(super) fn examine(
                 problems.push(Problem::NotRunning { advice: advice.take() });
                 let successors = vm.sides.iter().filter(|replica| replica.state == Phase::GoingLive);
                 problems.extend(successors.filter_map(|it| case.waits(it)).map(|reason| Problem::Waits { reason }));
-                // One that has ended for good stays down with or without the next loss.
-                dependencies.stopped.extend((!case.has_ended()).then(|| Harm::VmDown(name.clone())));
+                // Such a VM is down with or without the next loss.
+                let is_own_fault = case.has_ended() || has_failed;
+                dependencies.stopped.extend((!is_own_fault).then(|| Harm::VmDown(name.clone())));
             }
             None => {}
         }
@@ -132,7 +140,7 @@ pub(super) fn examine(
         }
         problems.extend(advice.map(|advice| Problem::Advice { advice }));
         findings.extend(problems.into_iter().map(|problem| Finding { subject: Subject::Vm(name.clone()), problem }));
-        all.insert(name.clone(), case.health(dependencies, findings));
+        all.insert(name.clone(), case.health(dependencies, findings, has_failed));
     }
     all
 }
@@ -180,6 +188,19 @@ impl Case<'_> {
     fn has_ended(&self) -> bool {
         let Some(placement) = &self.vm.placement else { return false };
         placement.is.ended.is_some() && !self.vm.spec.as_ref().is_some_and(|it| it.is.restarts_after(&placement.is))
+    }
+
+    /// Whether it is down because its guest has ended by itself. `is_hindered`: the agents have advice about it.
+    fn has_failed(&self, is_hindered: bool) -> bool {
+        let Some(placement) = self.vm.placement.as_ref().map(|placement| &placement.is) else { return false };
+        if self.vm.runner().is_some() || self.is_stopped() || placement.ends_in_a_row() == 0 {
+            return false;
+        }
+        // A loss of its hosts also counts among its crashes.
+        let was_lost = placement.lost.is_some_and(|lost| Some(lost) == placement.boot || lost == self.vm.generation());
+        // The agents record an end a moment after the replicas have gone.
+        let has_agents = placement.hosts().all(|host| self.seen.view.agent(host).is_some());
+        placement.ended.is_some() || (!was_lost && has_agents && !(self.vm.is_to_boot() && is_hindered))
     }
 
     fn is_stopped(&self) -> bool {
@@ -304,7 +325,7 @@ impl Case<'_> {
         }
     }
 
-    fn health(&self, dependencies: &Dependencies, findings: &[Finding]) -> VmHealth {
+    fn health(&self, dependencies: &Dependencies, findings: &[Finding], has_failed: bool) -> VmHealth {
         let runner = self.vm.runner();
         let mut if_lost = runner.map(|runner| dependencies.harm(&[&runner.host])).unwrap_or_default();
         if_lost.retain(|harm| self.suffers(harm));
@@ -331,6 +352,7 @@ impl Case<'_> {
         let services = services::are_up(self.vm, &self.seen.figures, self.services());
         let memory = self.seen.memories.get(self.name).cloned();
         let inodes = self.seen.inodes.get(self.name).cloned().unwrap_or_default();
-        VmHealth { state, is_stopped: runner.is_none() && self.is_stopped(), if_lost, services, memory, inodes }
+        let is_stopped = runner.is_none() && self.is_stopped();
+        VmHealth { state, is_stopped, if_lost, services, memory, inodes, has_failed }
     }
 }

@@ -6,14 +6,17 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_hypervisor::process::runtime;
 use lockstep_image::reference::Reference;
 use lockstep_image::store::Pulled;
 use lockstep_store::catalogue::Known;
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::orders::{Managed, Until};
 use super::protect::{Change, Mode, Request};
-use super::safeguard::Safeguard;
+use super::safeguard::{Safeguard, have_same_image};
 use super::services::{Interrupted, unmark_finished};
 use super::stop::{VERDICT_PATIENCE, lacks_verdict};
 use super::update::stop_quietly;
@@ -58,6 +61,50 @@ pub async fn start(managed: &Managed, name: &str) -> anyhow::Result<ExitCode> {
     let services = if boots { Interrupted::of(&before).await } else { Interrupted::default() };
     let status = services.resume(managed, name, managed.wait(name, &before, Until::AsSpecified).await?).await?;
     Ok(Safeguard::conclude(safeguard.as_ref(), status).await)
+}
+
+/// Starts a VM that has ended, for the page. Returns when the agents have the order. A thread then starts those of its
+/// services that a boot leaves down.
+#[doc(hidden)]
+pub async fn begin_start(arbiter: ArbiterUri, name: String) -> anyhow::Result<String> {
+    let (ordered, order) = oneshot::channel();
+    let work = move || {
+        let mut ordered = Some(ordered);
+        let mut answer = |result| ordered.take().map(|ordered| _ = ordered.send(result)).is_some();
+        let started = runtime().and_then(|runtime| {
+            runtime.block_on(async {
+                let mut managed = Managed::open(&arbiter).await?;
+                managed.is_quiet = true;
+                let before = order_plain_start(&managed, &name).await?;
+                answer(Ok(()));
+                let services = Interrupted::of(&before).await;
+                if !services.is_empty() {
+                    services.resume(&managed, &name, managed.wait(&name, &before, Until::AsSpecified).await?).await?;
+                }
+                Ok(())
+            })
+        });
+        if let Err(error) = started.map_err(|error| format!("{error:#}"))
+            && !answer(Err(error.clone()))
+        {
+            note!("{error}");
+        }
+    };
+    std::thread::Builder::new().name("start".into()).spawn(work).context("cannot start a thread")?;
+    order.await?.map_err(anyhow::Error::msg)?;
+    Ok("the VM is being started".into())
+}
+
+/// [`order_start`] for a VM that has ended, and whose boot needs no [`Safeguard`].
+async fn order_plain_start(managed: &Managed, name: &str) -> anyhow::Result<Vm> {
+    await_verdict(managed, name).await?;
+    ensure!(bootable(managed, name)?.has_ended(), "`{name}` has not ended");
+    let spec = managed.specified(name)?.0.is;
+    ensure!(
+        have_same_image(&spec, &spec.at_next_boot()),
+        "`{name}` gets a new image, so its data is saved first. Use: lockstep start {name}"
+    );
+    order_start(managed, name).await
 }
 
 /// Lets the agents boot a VM if it has ended. Returns its state before that.

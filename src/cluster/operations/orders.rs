@@ -193,6 +193,7 @@ impl Managed {
         let (mut reported, mut silent, mut down) = (String::new(), false, None);
         let (mut boots, mut arrived_at) = (before.runner().is_none(), None);
         let (mut running_since, mut has_run, mut is_reported_late) = (None::<Instant>, false, false);
+        let mut awaits_boot = before.spec.is_none() || before.has_ended() || before.is_to_boot();
         let mut interrupted = std::pin::pin!(lockstep_hypervisor::process::signalled());
         loop {
             let now = views.borrow_and_update().clone();
@@ -201,7 +202,8 @@ impl Managed {
                     silent = false;
                     let nothing = Vm::default();
                     let vm = seen.view.vms.get(name).unwrap_or(&nothing);
-                    let line = format!("{name}: {}", describe(&seen.view, name, vm));
+                    awaits_boot &= vm.runner().is_none();
+                    let line = format!("{name}: {}", describe(&seen.view, name, vm, awaits_boot));
                     // The VM's processes disappear a moment before the agents can record its end.
                     let ended = vm.placement.as_ref().is_some_and(|placement| placement.is.ended.is_some());
                     let is_down = vm.condition() == Condition::Down && vm.register.is_some() && !ended;
@@ -271,7 +273,7 @@ impl Managed {
 }
 
 /// What a replica says of its guest. Its record changes before that starts, and only when the last outputs have left.
-async fn guest_state(runner: &Replica) -> Option<GuestState> {
+pub(super) async fn guest_state(runner: &Replica) -> Option<GuestState> {
     Some(request::status(&runner.control, REPLICA_PATIENCE).await.ok()?.guest)
 }
 
@@ -352,9 +354,14 @@ fn arrived(vm: &Vm, before: &Vm, name: &str, until: Until, has_run: bool) -> any
     }
 }
 
-/// The state of a VM, in one line.
-fn describe(view: &View, name: &str, vm: &Vm) -> String {
+/// The state of a VM, in one line. `awaits_boot`: it was to boot, and has not been seen to run since.
+fn describe(view: &View, name: &str, vm: &Vm, awaits_boot: bool) -> String {
     let placement = vm.placement.as_ref().map(|placement| &placement.is);
+    // A primary claims its generation before its record says that it runs.
+    let has_claimed = awaits_boot
+        && vm.runner().is_none()
+        && !vm.is_to_boot()
+        && placement.is_some_and(|it| it.ended.is_none() && it.boot.is_some() && it.lost != Some(vm.generation()));
     let part = |part: Option<&String>| part.map_or("nobody", String::as_str).to_owned();
     let text = match (vm.runner(), vm.condition()) {
         (Some(replica), Condition::Protected) => {
@@ -381,13 +388,12 @@ fn describe(view: &View, name: &str, vm: &Vm) -> String {
                 None => format!("waits on {}", part(on)),
             }
         }
+        (None, _) if vm.is_to_boot() || has_claimed => {
+            let primary = placement.filter(|it| it.ended.is_none()).and_then(|it| it.primary.as_ref());
+            primary.map_or("waits to start".into(), |primary| format!("starts on {primary}"))
+        }
         (None, Condition::Waiting) => "no host runs it at the moment".into(),
-        (None, _) => match placement.and_then(|placement| placement.primary.as_ref()) {
-            Some(primary) if placement.is_some_and(|placement| placement.boot == Some(vm.generation())) => {
-                format!("starts on {primary}")
-            }
-            _ => "no host runs it".into(),
-        },
+        (None, _) => "no host runs it".into(),
     };
     // If a host could not do its part, the reason is shown.
     let trouble =
@@ -395,8 +401,36 @@ fn describe(view: &View, name: &str, vm: &Vm) -> String {
     let trouble = trouble.filter(|_| vm.condition() != Condition::Protected).unwrap_or_default();
     // The remedies for that are printed only once.
     let lack = lacks_first_backup(view, name).map(|_| "no host can be its first backup".to_owned());
-    match lack.or_else(|| advice(view, name)) {
+    match lack.or_else(|| advice(view, name).filter(|_| !has_claimed)) {
         Some(advice) => format!("{text}{trouble}: {advice}"),
         None => format!("{text}{trouble}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lockstep_arbiter::Claim;
+
+    use super::*;
+    use crate::records::Host;
+
+    #[test]
+    fn a_vm_that_is_starting_is_not_said_to_run_nowhere() {
+        let mut view = View::default();
+        view.hosts.entry("a".into()).or_default().record = Some(Host { capacity_mib: 1000, ..Host::default() });
+        let spec = Some(Versioned { is: Spec { backups: 0, ..Spec::default() }, version: 0 });
+        let mut says = |placement: Option<Placement>, generation: u64, awaits_boot| {
+            let claim = Claim { generation, host: 1, host_name: "a".into(), shared_with: None, control: None };
+            let placement = placement.map(|is| Versioned { is, version: 0 });
+            let vm = Vm { register: (generation > 0).then_some(claim), spec: spec.clone(), placement, sides: vec![] };
+            view.vms.insert("vm".into(), vm.clone());
+            describe(&view, "vm", &vm, awaits_boot)
+        };
+        let placed = Placement { boot: Some(0), primary: Some("a".into()), ..Placement::default() };
+        assert_eq!(says(None, 0, true), "waits to start");
+        assert_eq!(says(Some(Placement { primary: None, ..placed.clone() }), 0, true), "waits to start");
+        assert_eq!([0, 1].map(|generation| says(Some(placed.clone()), generation, true)), ["starts on a"; 2]);
+        assert!(says(Some(placed.clone()), 1, false).starts_with("no host runs it"));
+        assert!(says(Some(Placement { lost: Some(1), ..placed }), 1, true).starts_with("no host runs it"));
     }
 }

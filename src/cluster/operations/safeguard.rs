@@ -14,7 +14,7 @@ use lockstep_arbiter::zookeeper::Sessions;
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::timeout;
 
-use self::cause::have_same_image;
+pub(super) use self::cause::have_same_image;
 use super::orders::Managed;
 use crate::snapshots::{Cause, Kind, Owner, Settings, Snapshot, Snapshots, State, table};
 use crate::spec::Spec;

@@ -120,6 +120,10 @@ impl Interrupted {
         Interrupted(skipped)
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Starts them, if `booted` says that the VM runs again.
     pub async fn resume(mut self, managed: &Managed, vm: &str, booted: ExitCode) -> anyhow::Result<ExitCode> {
         if booted != ExitCode::SUCCESS || self.0.is_empty() {

@@ -4,12 +4,15 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use lockstep_hypervisor::status::Role;
+use lockstep_hypervisor::control::commands::NotAccepted;
+use lockstep_hypervisor::output::wait::Wait;
+use lockstep_hypervisor::status::{GuestState, Role};
 use lockstep_hypervisor::stop::{WritesLost, stop_named};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
-use super::orders::{Managed, Until};
+use super::orders::{Managed, Until, guest_state};
 use super::services::unmark_finished;
+use crate::records::Replica;
 use crate::records::placement::Placement;
 use crate::spec::Spec;
 use crate::state::writer::{Placing, Written};
@@ -19,6 +22,9 @@ use crate::state::{Versioned, View, Vm};
 pub(super) const VERDICT_PATIENCE: Duration = Duration::from_secs(10);
 /// Replicas that outlast their stop by this long are named.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a stop waits for a guest that is about to start.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Stops a VM that agents may manage. The agents are informed, so that they do not start it again.
 pub async fn stop(name: &str, managed: &Managed, grace: Duration) -> anyhow::Result<ExitCode> {
@@ -37,15 +43,23 @@ pub(super) async fn stop_guest(name: &str, managed: &Managed, grace: Duration) -
             return Ok(ExitCode::SUCCESS);
         };
         let runs = before.runner().map(|runner| runner.generation);
-        if runs.is_some() {
+        if let Some(runner) = before.runner() {
+            await_start(name, runner).await;
             // The agents record how it ended.
             match async { stop_named(Some(name), &managed.consoles(name).await?, grace).await }.await {
                 Ok(()) => {}
                 Err(error) if error.is::<WritesLost>() => loss = Some(error.context(format!("`{name}` is stopped"))),
                 Err(error) => {
                     managed.renewed().await?;
+                    let is_over = |view: &View| view.vms.get(name).and_then(Vm::runner).map(|it| it.generation) != runs;
+                    if error.is::<NotAccepted>() {
+                        // A replica whose guest has just ended refuses, and keeps its record for a moment.
+                        let what = format!("the end of `{name}`");
+                        let ended = managed.until(&what, |view| is_over(view).then_some(()));
+                        timeout(VERDICT_PATIENCE, ended).await.unwrap_or(Ok(()))?;
+                    }
                     // Otherwise it has ended by itself, or another host has taken over.
-                    if managed.vm(&*managed.view()?, name)?.runner().map(|runner| runner.generation) == runs {
+                    if !is_over(&*managed.view()?) {
                         // In release 0.6, the disk request of a hung guest stays in flight for ever.
                         if before.runner().is_some_and(|runner| runner.program.starts_with("0.6.")) {
                             warn_of_remaining(name, managed);
@@ -78,6 +92,23 @@ pub(super) async fn stop_guest(name: &str, managed: &Managed, grace: Duration) -
             return loss.map_or(Ok(status), Err);
         }
     }
+}
+
+/// Waits while the guest has yet to start, because no host takes commands then. A primary is listed as soon as its pair
+/// has formed, and then begins its machine log.
+async fn await_start(name: &str, runner: &Replica) {
+    let mut wait = Wait::default();
+    wait.set(Some(format!("the guest of `{name}` to start, so that it can be stopped")));
+    let started = async {
+        while guest_state(runner).await == Some(GuestState::Starting) {
+            tokio::select! {
+                () = sleep(POLL_INTERVAL) => {}
+                notice = wait.notice() => note!("{notice}"),
+            }
+        }
+    };
+    // After that, the host's refusal says what is wrong.
+    let _ = timeout(START_TIMEOUT, started).await;
 }
 
 /// A replica of release 0.6 cannot end a hung guest, and agents never kill one that may run its VM.

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use anyhow::bail;
-
 use super::request;
 use crate::console_port::wire::Command;
 
@@ -13,6 +11,12 @@ pub const GRACE: Duration = Duration::from_secs(10);
 pub const PATIENCE: Duration = Duration::from_secs(2);
 /// How long a host may take to hand the machine over to the other one.
 pub const SWITCH_PATIENCE: Duration = Duration::from_secs(15);
+
+/// No host has accepted a command. The text has the answer of each.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+#[doc(hidden)]
+pub struct NotAccepted(String);
 
 /// Exchanges the roles of a pair, and returns the answer.
 pub async fn exchange_roles(addresses: &[String]) -> anyhow::Result<String> {
@@ -35,7 +39,7 @@ pub async fn ask(addresses: &[String], command: Command, patience: Duration) -> 
             Err(error) => refusals.push(error.to_string()),
         }
     }
-    bail!("{}", refusals.join("; "))
+    Err(NotAccepted(refusals.join("; ")).into())
 }
 
 #[doc(hidden)]

@@ -402,6 +402,9 @@ impl HostControl {
             return Err(ControlError::Ended);
         }
         if !self.live.load(SeqCst) {
+            if status.guest == GuestState::Starting && matches!(status.role, Role::Primary | Role::Unprotected) {
+                return Err(ControlError::NotPossible("the guest has not started yet"));
+            }
             return Err(ControlError::NotLive(status.peer.clone()));
         }
         Ok(())

@@ -253,7 +253,7 @@ pub fn run(args: AgentArgs) -> anyhow::Result<ExitCode> {
         let counted = space.clone();
         let reporter = Reporter::start(&settings.data, settings.store.as_deref()).context("cannot start a thread")?;
         task::spawn(files.with_usage(move || counted.usage()).with_reporter(reporter).serve());
-        args.http.serve_agent(name.clone(), sessions.clone()).await?;
+        args.http.ordering_at(&settings.arbiter).serve_agent(name.clone(), sessions.clone()).await?;
         anyhow::Ok(
             run::run_with_space(settings, args.route_command, space, sessions, async { _ = stopped.await }).await?,
         )

@@ -297,7 +297,7 @@ fn serve(args: ArbiterArgs) -> anyhow::Result<ExitCode> {
         let core = member.core();
         let cluster = format!("zk://{}", member.client_address()?).parse()?;
         let report = move || -> AnyFuture<Report> { Box::pin(std::future::ready(report(&core))) };
-        args.http.serve(|| Source::cluster(cluster), Box::new(report)).await?;
+        args.http.ordering_at(&cluster).serve(|| Source::cluster(cluster), Box::new(report)).await?;
         let printing = task::spawn(print_status(member.core()));
         let (wait, waits_for) = watch::channel(None);
         task::spawn(wait::print_waits(waits_for));

@@ -4,6 +4,10 @@ use std::fmt::Write;
 
 use clap::Command;
 
+/// The commands that the help lists first, and not again in their groups.
+const EVERY_DAY: [&str; 12] =
+    ["compose", "run", "protect", "vms", "logs", "exec", "start", "stop", "restart", "update", "cluster", "doctor"];
+
 /// The heading of each group, and its commands.
 pub const GROUPS: [(&str, &[&str]); 7] = [
     ("Commands to run a guest on one host", &["run", "image", "pull", "images", "snapshot"]),
@@ -38,7 +42,10 @@ pub fn summary(command: &Command) -> String {
 pub(super) fn grouped(program: Command) -> Command {
     let header = *program.get_styles().get_header();
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
-    for (heading, names) in GROUPS {
+    let rest = GROUPS.map(|(heading, names)| {
+        (heading, Vec::from_iter(names.iter().copied().filter(|name| !EVERY_DAY.contains(name))))
+    });
+    for (heading, names) in [("Commands for every day", EVERY_DAY.into())].into_iter().chain(rest) {
         let _ = writeln!(template, "\n{header}{heading}:{header:#}");
         // A build may lack some commands.
         for command in names.iter().filter_map(|name| program.find_subcommand(name)) {
@@ -55,6 +62,16 @@ mod tests {
 
     use super::*;
     use crate::cli::Cli;
+
+    #[test]
+    fn the_commands_of_every_day_come_first_and_none_comes_twice() {
+        let help = grouped(Cli::command()).render_help().to_string();
+        let lines = help.lines().take_while(|line| *line != "Options:");
+        let listed = Vec::from_iter(lines.filter_map(|line| line.strip_prefix("  ")?.split(' ').next()));
+        let listed = Vec::from_iter(listed.into_iter().filter(|name| !name.is_empty()));
+        assert_eq!(listed[..EVERY_DAY.len()], EVERY_DAY);
+        assert_eq!(listed.len(), Cli::command().get_subcommands().count());
+    }
 
     #[test]
     fn every_command_is_in_one_group_with_a_summary_of_one_line() {

@@ -159,7 +159,7 @@ pub fn run(args: StoreArgs) -> anyhow::Result<ExitCode> {
         note!("storage node {id} at {address}, NBD at {nbd_address}, data in {}", data.display());
         let (own, arbiter) = (address.clone(), args.catalogue.arbiter.clone());
         let report = move || -> AnyFuture<Report> { Box::pin(report(own.clone())) };
-        args.http.serve(|| Source::cluster(arbiter), Box::new(report)).await?;
+        args.http.ordering_at(&arbiter).serve(|| Source::cluster(arbiter), Box::new(report)).await?;
         let (listener, nbd) = ((listener, address), (nbd, nbd_address));
         let has_disk = |snapshot: &Path| Some(LogReader::open(snapshot).ok()?.boot().disk.is_some());
         let (retention, _history) = Retention::start(&data, has_disk)?;

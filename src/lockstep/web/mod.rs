@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use hyper::http::uri::Authority;
+use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::state::View;
 use lockstep_cluster::state::replica_status::{self, REPLICA_PATIENCE};
 use lockstep_cluster::state::watcher::Following;
@@ -63,16 +64,18 @@ pub struct Report {
 pub type Reporter = Box<dyn Fn() -> AnyFuture<Report> + Send + Sync>;
 
 /// Serves this source and this report until the process ends. `address`: the listener's, as the user has written it.
+/// With an `arbiter`, it can start VMs.
 pub(crate) fn serve(
     listener: std::net::TcpListener,
     address: &str,
     source: Source,
     report: Reporter,
+    arbiter: Option<ArbiterUri>,
 ) -> anyhow::Result<()> {
     let name = address.parse::<Authority>().map(|address| address.host().to_owned()).unwrap_or_default();
     let names = vec!["localhost".into(), nix::unistd::gethostname()?.to_string_lossy().into_owned(), name];
     note!("web page at http://{}/", listener.local_addr()?);
-    let site = Arc::new(Content { data: Data::of(source), report, reported: Latest::default(), names });
+    let site = Arc::new(Content { data: Data::of(source), report, reported: Latest::default(), names, arbiter });
     let runtime = runtime()?;
     let ((close, closing), (answering, answered)) = (oneshot::channel(), mpsc::channel());
     *SERVER.lock().unwrap_or_else(PoisonError::into_inner) = Some((close, answered));

@@ -16,6 +16,8 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use lockstep_arbiter::names::unescape;
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::operations::lifecycle;
 use lockstep_hypervisor::control::commands;
 use lockstep_os::task;
 use lockstep_transport::accept::Acceptor;
@@ -37,9 +39,9 @@ const PATIENCE: Duration = Duration::from_secs(20);
 const PAGE: &str = include_str!("page.html");
 const OPENAPI: &str = include_str!("openapi.json");
 
-/// Why a stranger cannot switch or stop VMs.
+/// Why a stranger cannot switch, stop or start VMs.
 const NOT_HERE: &str = "the web page changes VMs only for root and its owner on its own host: use a tunnel (ssh -L), or \
-                        `lockstep switch` and `lockstep stop`";
+                        `lockstep switch`, `lockstep stop` and `lockstep start`";
 
 /// Why a stranger sees no output of a VM. It may contain secrets.
 const NO_LOGS: &str = "the web page shows a VM's output only to root and its owner on its own host: use a tunnel (ssh -L), \
@@ -57,6 +59,8 @@ pub struct Content {
     pub reported: Latest<(Result<(), String>, Metrics)>,
     /// Names of this host. Its addresses count as well.
     pub names: Vec<String>,
+    /// Where the agents take orders, if this process knows that.
+    pub arbiter: Option<ArbiterUri>,
 }
 
 type Answer = Response<Full<Bytes>>;
@@ -171,7 +175,7 @@ fn check(method: &Method, headers: &HeaderMap, names: &[String]) -> Result<(), R
 async fn route(site: &Content, method: &Method, path: &str, may_act: bool) -> Result<Answer, Refused> {
     let parts: Vec<String> = path.split('/').skip(1).map(unescape).collect();
     let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
-    let acts = matches!(parts[..], ["api", "vms", _, "switch" | "stop"]);
+    let acts = matches!(parts[..], ["api", "vms", _, "switch" | "stop" | "start"]);
     let allowed = if acts { vec![Method::POST] } else { vec![Method::GET, Method::HEAD] };
     if !allowed.contains(method) {
         let mut answer = answer_with(StatusCode::METHOD_NOT_ALLOWED, JSON, r#"{"error":"wrong method"}"#);
@@ -201,6 +205,15 @@ async fn route(site: &Content, method: &Method, path: &str, may_act: bool) -> Re
             Some(logs) => json_with(ok, &logs.map_err(unavailable)?),
             None => return Err((StatusCode::NOT_FOUND, format!("there is no VM `{vm}`"))),
         },
+        ["api", "vms", vm, "start"] => {
+            if !site.data.knows(vm).await.map_err(unavailable)? {
+                return Err((StatusCode::NOT_FOUND, format!("there is no VM `{vm}`")));
+            }
+            let conflict = |text| (StatusCode::CONFLICT, text);
+            let arbiter = site.arbiter.clone().ok_or_else(|| conflict("only a cluster's page starts VMs".into()))?;
+            let text = lifecycle::begin_start(arbiter, vm.into()).await;
+            json_with(ok, &json!({ "text": text.map_err(|error| conflict(format!("{error:#}")))? }))
+        }
         ["api", "vms", vm, action @ ("switch" | "stop")] => {
             let consoles = site.data.consoles(vm).await.map_err(unavailable)?;
             if consoles.is_empty() {
@@ -252,6 +265,7 @@ mod tests {
             "/api/cluster",
             "/api/vms/{vm}/events",
             "/api/vms/{vm}/logs",
+            "/api/vms/{vm}/start",
             "/api/vms/{vm}/stop",
             "/api/vms/{vm}/switch",
             "/health",

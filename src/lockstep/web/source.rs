@@ -9,7 +9,7 @@ use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::{Sessions, value};
 use lockstep_arbiter::{Claim, SharedValue};
 use lockstep_cluster::health::json::{assessed_vm_json, event_json, host_json};
-use lockstep_cluster::health::{Assessment, Observation, assess, observe};
+use lockstep_cluster::health::{Assessment, Observation, assess, brief, observe};
 use lockstep_cluster::operations::console_output::ConsoleOutput;
 use lockstep_cluster::operations::logs::{Listing, Reader};
 use lockstep_cluster::records::Replica;
@@ -224,9 +224,18 @@ impl Data {
         }
         let vms: Vec<Value> = health.vms.keys().map(|name| assessed_vm_json(seen, health, name)).collect();
         let hosts: Vec<Value> = seen.view.hosts.iter().map(|(name, host)| host_json(name, host)).collect();
-        Ok(
-            json!({ "vms": vms, "hosts": hosts, "machines": health.machines, "findings": health.findings, "survives": health.survives }),
-        )
+        let mut machines = json!(health.machines);
+        for (name, machine) in &health.machines {
+            machines[name]["if_lost_text"] = json!(brief::harms(&machine.if_lost));
+        }
+        Ok(json!({
+            "headline": health.headline(seen),
+            "vms": vms,
+            "hosts": hosts,
+            "machines": machines,
+            "findings": health.findings,
+            "survives": health.survives,
+        }))
     }
 
     /// The newest events of a VM, the oldest first, each as `lockstep events --json` prints it.
@@ -278,6 +287,11 @@ impl Data {
             Ok(parts.iter().rev().map(part).collect())
         };
         Some(self.logs.get(name, parts).await)
+    }
+
+    /// Whether there is such a VM.
+    pub async fn knows(&self, vm: &str) -> Result<bool, String> {
+        Ok(self.view().await?.vms.contains_key(vm))
     }
 
     /// The console ports of a VM's hosts. The host that runs it comes first.

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::health::remedy::{self, quoted};
 use crate::health::{Assessment, Finding, Problem, Severity, Subject};
 
 /// The maximum length of a finding's own text.
@@ -153,10 +154,6 @@ fn hash(text: &str) -> String {
     format!("{:016x}", xxh3_64(text.as_bytes()))
 }
 
-fn quoted(name: &str) -> String {
-    shlex::try_quote(name).unwrap_or_default().into_owned()
-}
-
 /// One bounded line, without a guest's last output. The details of a divergence quote its log or its programs.
 fn sanitize(text: String) -> String {
     let mut text = Value::String(text);
@@ -191,22 +188,14 @@ fn without_guests_paths(mut finding: Finding) -> Finding {
 /// What to do, for the problems whose own texts may not say it.
 fn remedy(finding: &Finding) -> Option<String> {
     use Problem::*;
-    let remedy = match (&finding.problem, &finding.subject) {
-        (NotRunning { .. } | RunnerSilent { .. }, Subject::Vm(vm)) => {
-            return Some(format!("See what happened: lockstep events {}", quoted(vm)));
-        }
-        (ServiceSilent { .. } | ServiceFails { .. }, _) => "See its messages there: journalctl -u lockstep-cluster",
-        (ArbiterIsolated | NoFailover { .. }, _) => "Check the network between the hosts",
-        (ClockDiffers { .. }, _) => "Synchronize the hosts' clocks",
-        (NoRoom, _) => "Make room on them: lockstep df",
-        (LossNotSurvived { .. } | LogCatchesUp { .. }, _) => "Shut no host down until this is resolved",
-        (NoQuorum { .. } | BackupUnfit { .. } | RunnerOnSickDisk { .. }, _) => {
+    let remedy = match finding.problem {
+        NoQuorum { .. } | BackupUnfit { .. } | RunnerOnSickDisk { .. } => {
             "Repair the hosts that `lockstep cluster status` names"
         }
-        (NoBackup { .. } | Waits { .. } | Stalled { .. } | SnapshotsFail { .. } | Advice { .. }, _) => {
+        NoBackup { .. } | Waits { .. } | Stalled { .. } | SnapshotsFail { .. } | Advice { .. } => {
             "If this lasts, look for the cause: lockstep cluster status"
         }
-        _ => return None,
+        _ => return remedy::remedy(finding),
     };
     Some(remedy.into())
 }

@@ -105,7 +105,12 @@ pub fn refusal(program: &Command, arguments: &[OsString], error: &clap::Error) -
 pub fn other_command(program: &Command, arguments: &[OsString], error: &clap::Error) -> Option<String> {
     let at = next_positional(&[program], arguments, 1).filter(|_| error.kind() == ErrorKind::InvalidSubcommand)?;
     let name = arguments[at].to_str()?;
-    let (_, instead) = COMMANDS.iter().find(|(names, _)| names.split(' ').any(|known| known == name))?;
+    let renamed = COMMANDS.iter().find(|(names, _)| names.split(' ').any(|known| known == name));
+    let of_compose = || {
+        program.find_subcommand("compose")?.find_subcommand(name).filter(|it| !it.is_hide_set())?;
+        program.find_subcommand(name).is_none().then(|| format!("use `lockstep compose {name}`"))
+    };
+    let instead = renamed.map(|(_, instead)| (*instead).to_owned()).or_else(of_compose)?;
     Some(format!("there is no command `{name}`: {instead}"))
 }
 
@@ -118,9 +123,11 @@ mod tests {
 
     #[test]
     fn a_command_of_docker_leads_to_ours() {
-        let arguments = ["lockstep", "attach", "db"].map(OsString::from);
-        let error = Cli::command().try_get_matches_from(&arguments).unwrap_err();
-        assert!(other_command(&Cli::command(), &arguments, &error).unwrap().contains("lockstep console"));
+        for (theirs, ours) in [("attach", "console"), ("up", "compose up"), ("down", "compose down")] {
+            let arguments = ["lockstep", theirs, "db"].map(OsString::from);
+            let error = Cli::command().try_get_matches_from(&arguments).unwrap_err();
+            assert!(other_command(&Cli::command(), &arguments, &error).unwrap().contains(&format!("lockstep {ours}")));
+        }
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use lockstep_arbiter::SharedValue;
+use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_cluster::state::watcher::Following;
 
@@ -15,10 +16,12 @@ pub struct HttpArgs {
     /// Serve a web page with the state and the history of the VMs on this address: PORT or HOST:PORT
     ///
     /// Only this host reaches a PORT alone. Whoever reaches the address sees everything there, without a password. Only
-    /// this host can also switch and stop VMs. There are also metrics for Prometheus (/metrics), the health of this
+    /// this host can also switch, stop and start VMs. There are also metrics for Prometheus (/metrics), the health of this
     /// process (/health), and a JSON API (/api/openapi.json).
     #[arg(long, value_name = "ADDR", value_parser = address)]
     http: Option<String>,
+    #[arg(skip)]
+    ordering_at: Option<ArbiterUri>,
 }
 
 /// Parses `PORT` or `HOST:PORT`.
@@ -30,6 +33,11 @@ fn address(text: &str) -> Result<String, String> {
 }
 
 impl HttpArgs {
+    /// The same for a page that starts VMs through the agents of this arbiter.
+    pub(in crate::cli) fn ordering_at(&self, arbiter: &ArbiterUri) -> Self {
+        HttpArgs { ordering_at: Some(arbiter.clone()), ..self.clone() }
+    }
+
     /// Serves the VM of the replica with this console port, until the process ends. `events` has the VM's name and its
     /// events at the arbiter, if it has one.
     pub async fn serve_machine(
@@ -54,7 +62,13 @@ impl HttpArgs {
     /// Serves this source and this report, if the user wants it.
     pub async fn serve(&self, source: impl FnOnce() -> Source, report: Reporter) -> anyhow::Result<()> {
         let Some(address) = &self.http else { return Ok(()) };
-        web::serve(listen::plain(address, "--http").await?.into_std()?, address, source(), report)
+        web::serve(
+            listen::plain(address, "--http").await?.into_std()?,
+            address,
+            source(),
+            report,
+            self.ordering_at.clone(),
+        )
     }
 }
 

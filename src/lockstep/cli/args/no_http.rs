@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use lockstep_arbiter::SharedValue;
+use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::Sessions;
 
 /// No options.
@@ -10,6 +11,10 @@ use lockstep_arbiter::zookeeper::Sessions;
 pub struct HttpArgs {}
 
 impl HttpArgs {
+    pub(in crate::cli) fn ordering_at(&self, _arbiter: &ArbiterUri) -> Self {
+        self.clone()
+    }
+
     /// Serves nothing.
     pub async fn serve_machine(
         &self,

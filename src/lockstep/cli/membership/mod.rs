@@ -16,7 +16,7 @@ use lockstep_hypervisor::units;
 
 use super::print;
 
-/// Make a cluster of hosts, see what it would survive, and add or remove hosts.
+/// Make a cluster of hosts, see whether its services are up, and add or remove hosts.
 ///
 /// As root on three hosts that reach each other:
 ///
@@ -73,7 +73,7 @@ enum ClusterCommand {
         #[arg(long)]
         new_disk: bool,
     },
-    /// List the members, and say which losses the cluster would survive now
+    /// Say whether the services are up, what to do if not, and which losses the cluster would survive now
     Status {
         /// Print one JSON object, for programs
         #[arg(long)]

@@ -1,15 +1,17 @@
-//! `lockstep cluster status`: lists the members, and says which losses the cluster would survive now.
+//! `lockstep cluster status`: says whether the services are up, and which losses the cluster would survive now.
 
 use std::fmt::Write;
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use lockstep_cluster::health::headline::{Detail, Headline};
 use lockstep_cluster::health::{
-    Assessment, Finding, MachineState, Observation, Problem, Severity, Subject, assess, observe_own_cluster,
+    Assessment, Finding, MachineState, Observation, Severity, Subject, assess, brief, observe_own_cluster,
 };
 use lockstep_cluster::spec::launch::Protection;
 use lockstep_cluster::spec::protection::Quorum;
 use lockstep_cluster::state::Vm;
+use lockstep_hypervisor::output::visible;
 use lockstep_hypervisor::process::runtime;
 use lockstep_transport::roster::{Kind, Roster};
 use serde::Serialize;
@@ -17,6 +19,9 @@ use serde_json::json;
 
 use crate::cli::tables::Table;
 use crate::cli::{FAILED, print};
+
+/// The most commands of advice that the text has.
+const MAX_ADVICE: usize = 3;
 
 /// The word that JSON has for a value, or a dash.
 fn word(value: impl Serialize) -> String {
@@ -62,7 +67,7 @@ impl Report {
             let loss = match &machine.if_lost[..] {
                 _ if self.seen.error.is_some() || machine.state == MachineState::Down => "-".into(),
                 [] => "survived".into(),
-                harm => harm.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "),
+                harm => brief::harms(harm),
             };
             let (role, state, arbiter) = (word(member.kind), word(machine.state), word(machine.arbiter));
             table.row([name.clone(), address.to_string(), role, state, arbiter, loss]);
@@ -71,18 +76,11 @@ impl Report {
     }
 
     fn text(&self) -> String {
-        let mut text = self.table().to_string();
-        let is_listed = |finding: &&Finding| match finding.problem {
-            // The table has these.
-            Problem::LossNotSurvived { .. } => false,
-            Problem::PingFails { .. } => true,
-            _ => finding.severity() == Severity::Risk,
-        };
-        text.extend(self.health.findings.iter().filter(is_listed).map(|finding| format!("{finding}\n")));
-        if !self.operators().is_empty() {
-            let _ = writeln!(text, "operators: {}", self.operators().join(", "));
-        }
-        text.extend(self.outages().map(|finding| format!("now: {finding}\n")));
+        let Headline { text: services, cause, step, details, .. } = self.health.headline(&self.seen);
+        let mut text = format!("{}\n", visible(&services));
+        text.extend(cause.map(|cause| format!("Cause: {}\n", visible(&cause))));
+        text.extend(step.map(|step| format!("To do: {}\n", visible(&step))));
+        let _ = write!(text, "\n{}", self.table());
         text += match self.health.survives {
             0 if self.seen.error.is_some() => "Without a majority of the arbiters, no VM fails over.\n",
             0 if self.roster.machines().count() < 3 => {
@@ -92,16 +90,25 @@ impl Report {
             1 => "The cluster survives the loss of any one host.\n",
             _ => "The cluster survives the loss of any two hosts.\n",
         };
+        for Detail { severity, text: line } in details {
+            let _ = writeln!(text, "{}{}", if severity == Severity::Outage { "now: " } else { "" }, visible(&line));
+        }
+        if !self.operators().is_empty() {
+            let _ = writeln!(text, "operators: {}", self.operators().join(", "));
+        }
         let running = self.seen.view.vms.iter().filter(|(_, vm)| vm.runner().is_some()).map(|(name, _)| name.as_str());
         let without_log: Vec<&str> = running.filter(|vm| !self.seen.catalogue.logs.contains_key(*vm)).collect();
         if !without_log.is_empty() {
-            let _ =
-                writeln!(text, "A power failure of all hosts ends the VMs without a log: {}.", without_log.join(", "));
+            let names = brief::names(&without_log);
+            let _ = writeln!(text, "A power failure of all hosts ends the VMs without a log: {names}.");
         }
         let advice = self.advice();
         if !advice.is_empty() {
             text += "With these hosts, VMs can have a log that survives more. This boots them again:\n";
-            text.extend(advice.iter().map(|command| format!("  {command}\n")));
+            text.extend(advice.iter().take(MAX_ADVICE).map(|command| format!("  {command}\n")));
+            if advice.len() > MAX_ADVICE {
+                let _ = writeln!(text, "  and {} more (--json has them all)", advice.len() - MAX_ADVICE);
+            }
         }
         text
     }
@@ -122,6 +129,7 @@ impl Report {
             })
         });
         json!({
+            "headline": self.health.headline(&self.seen),
             "machines": machines.collect::<Vec<_>>(),
             "operators": self.operators(),
             "trouble": self.outages().map(ToString::to_string).collect::<Vec<_>>(),

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use lockstep_cluster::agent::ingress::TRIED_LABEL;
-use lockstep_cluster::health::{Assessment, Observation, Problem, Subject, assess, look_and_assess};
+use lockstep_cluster::health::{Assessment, Observation, Problem, Subject, assess, brief, look_and_assess};
 use lockstep_cluster::records::Replica;
 use lockstep_cluster::state::replica_status::{Figures, lag, status_of};
 use lockstep_cluster::state::{Condition, HostView, View, Vm};
@@ -95,7 +95,8 @@ pub fn assessed_vms_table(view: &View, figures: &Figures, health: &Assessment) -
         "LOG B/S",
         "LOG NODES",
         "WANTED",
-    ]);
+    ])
+    .dispensing_with(&["LOG B/S", "OUTPUTS HELD", "LAG", "GENERATION", "LOG NODES", "WANTED"]);
     for (name, vm) in &view.vms {
         let status = vm.runner().and_then(|replica| status_of(figures, replica));
         let figure = |figure: &dyn Fn(&Status) -> String| status.map_or_else(|| "-".into(), figure);
@@ -145,14 +146,15 @@ fn wanted(vm: &Vm) -> String {
     }
 }
 
-/// What is wrong, and what to do: a line for each finding.
+/// What is wrong, and what to do: a line for each finding, and then what the next loss would stop.
 pub fn findings(health: &Assessment) -> String {
-    let lines = health.findings.iter().map(|finding| match &finding.subject {
+    let present = health.findings.iter().filter(|finding| !matches!(finding.problem, Problem::LossNotSurvived { .. }));
+    let lines = present.map(|finding| match &finding.subject {
         Subject::Vm(name) => format!("{name}: {}\n", finding.problem),
         Subject::Machine(_) => format!("host {finding}\n"),
         _ => format!("{finding}\n"),
     });
-    lines.collect()
+    lines.chain(brief::losses(&health.findings).into_iter().map(|line| line + "\n")).collect()
 }
 
 /// The used and the total memory of a host, as text.
@@ -165,7 +167,8 @@ pub fn memory(host: &HostView) -> String {
 
 /// The table of hosts.
 pub fn hosts_table(view: &View) -> Table<7> {
-    let mut table = Table::new(["HOST", "AGENT", "RUNS", "PROTECTS", "GUEST MEMORY", "CPU", "LABELS"]);
+    let mut table =
+        Table::new(["HOST", "AGENT", "RUNS", "PROTECTS", "GUEST MEMORY", "CPU", "LABELS"]).dispensing_with(&["CPU"]);
     for (name, host) in &view.hosts {
         let record = host.record.as_ref();
         let labels = record.map(|record| record.labels.iter().filter(|(key, _)| *key != TRIED_LABEL));

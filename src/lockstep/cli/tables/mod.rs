@@ -1,20 +1,30 @@
-//! Tables for terminals. Each column is as wide as its widest cell.
+//! Tables for terminals. Each column is as wide as its widest cell, unless the terminal is too narrow for that.
 
 pub mod cluster;
+mod layout;
 pub mod summary;
 pub mod usage;
 
-use std::fmt::Write as _;
+use std::io::IsTerminal;
+
+use lockstep_hypervisor::console::terminal;
 
 /// A heading and rows with the same number of cells.
 pub struct Table<const N: usize> {
     rows: Vec<[String; N]>,
+    /// The headings of the columns that a narrow terminal goes without, the least useful first.
+    optional: Vec<&'static str>,
 }
 
 impl<const N: usize> Table<N> {
     /// An empty table with this heading.
     pub fn new(heading: [&str; N]) -> Self {
-        Table { rows: vec![heading.map(str::to_owned)] }
+        Table { rows: vec![heading.map(str::to_owned)], optional: Vec::new() }
+    }
+
+    /// Lets a narrow terminal go without these columns, the least useful first.
+    pub(in crate::cli) fn dispensing_with(self, optional: &[&'static str]) -> Self {
+        Table { optional: optional.into(), ..self }
     }
 
     /// Adds a row.
@@ -29,7 +39,7 @@ impl<const N: usize> Table<N> {
             let mut cells = left.into_iter().chain(right);
             std::array::from_fn(|_| cells.next().unwrap_or_default())
         });
-        Table { rows: rows.collect() }
+        Table { rows: rows.collect(), optional: [self.optional, right.optional].concat() }
     }
 
     /// Whether there are no rows below the heading.
@@ -40,20 +50,10 @@ impl<const N: usize> Table<N> {
 
 impl<const N: usize> std::fmt::Display for Table<N> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut widths = [0; N];
-        for row in &self.rows {
-            for (width, cell) in widths.iter_mut().zip(row) {
-                *width = cell.chars().count().max(*width);
-            }
-        }
-        for row in &self.rows {
-            let mut line = String::new();
-            for (width, cell) in widths.iter().zip(row) {
-                write!(line, "{cell:<width$}  ")?;
-            }
-            writeln!(f, "{}", line.trim_end())?;
-        }
-        Ok(())
+        // Programs that read a pipe get every column, and one line for each row.
+        let width = if std::io::stdout().is_terminal() { terminal::size()[1].into() } else { usize::MAX };
+        let rows = Vec::from_iter(self.rows.iter().map(|row| &row[..]));
+        f.write_str(&layout::text(&rows, &self.optional, width))
     }
 }
 

@@ -17,7 +17,7 @@ fn age(seconds: u64) -> String {
 
 /// These columns for some VMs, to be put [beside](Table::beside) others.
 pub fn columns<'a>(vms: impl IntoIterator<Item = (&'a Listing, &'a str)>) -> Table<3> {
-    let mut table = Table::new(["IMAGE", "PORTS", "STATUS"]);
+    let mut table = Table::new(["IMAGE", "PORTS", "STATUS"]).dispensing_with(&["IMAGE"]);
     for (listing, name) in vms {
         let Summary { image, ports, uptime_ms, ended } = listing.summary(name);
         let status = uptime_ms.map(|ms| format!("up {}", age(ms / 1000))).or(ended);
