@@ -81,7 +81,7 @@ impl From<ProcessError> for KvmError {
         use ProcessError::*;
         let failed = |what, code| KvmError::Failed { what, code };
         match error {
-            OldHost => KvmError::Missing("a processor with FSGSBASE and XSAVE under Linux 5.9 or later"),
+            OldHost => KvmError::Missing(crate::machine::requirements::lacking()),
             SealedVdso => KvmError::Missing("a kernel that does not seal the vDSO (CONFIG_MSEAL_SYSTEM_MAPPINGS)"),
             FileSizeLimit => KvmError::Missing("a file size limit (ulimit -f) above the guest's memory"),
             ProcessCount => KvmError::Missing("a number from 1 to 64 in LOCKSTEP_PROCESSES"),

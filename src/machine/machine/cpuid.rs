@@ -53,7 +53,7 @@ const LEAF1_EDX: u32 = 1
 /// Leaf 7 `ebx`: FSGSBASE. Linux programs use these instructions to set the base of their thread's data, and KVM
 /// refuses `CR4.FSGSBASE` to a guest without this bit. Set even if KVM does not offer it, because its software
 /// virtualisation (PVM) supports the instructions anyway.
-const FSGSBASE: u32 = 1;
+pub(super) const FSGSBASE: u32 = 1;
 /// Leaf 0x8000_0001 `ecx`: LAHF in long mode.
 const EXTENDED_ECX: u32 = 1;
 /// Leaf 0x8000_0001 `edx`: SYSCALL, NX, long mode.

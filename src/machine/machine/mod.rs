@@ -23,6 +23,8 @@ pub mod preemption;
 pub mod process;
 pub mod processors;
 pub(crate) mod ram;
+#[doc(hidden)]
+pub mod requirements;
 pub mod revision;
 pub mod root_image;
 #[doc(hidden)]

@@ -20,10 +20,7 @@ use super::backend::Backend;
 static PERFORMANCE_CORES: LazyLock<Vec<usize>> =
     LazyLock::new(|| parse_list(&std::fs::read_to_string("/sys/devices/cpu_core/cpus").unwrap_or_default()));
 
-static IS_SOFTWARE: LazyLock<bool> = LazyLock::new(|| {
-    let has_extensions = has_vt_x() || __cpuid(0x8000_0001).ecx & 1 << 2 != 0;
-    Backend::current() == Backend::Process || !has_extensions || Path::new("/sys/module/kvm_pvm").exists()
-});
+static IS_SOFTWARE: LazyLock<bool> = LazyLock::new(|| is_software_on(Backend::current()));
 
 /// The calling thread.
 const THIS: Pid = Pid::from_raw(0);
@@ -69,6 +66,13 @@ pub fn host_kind() -> u32 {
 /// Whether guests run without hardware virtualisation.
 pub(super) fn is_software() -> bool {
     *IS_SOFTWARE
+}
+
+/// The same for any back end. It leaves the choice of this process open.
+#[doc(hidden)]
+pub fn is_software_on(backend: Backend) -> bool {
+    let has_extensions = has_vt_x() || __cpuid(0x8000_0001).ecx & 1 << 2 != 0;
+    backend == Backend::Process || !has_extensions || Path::new("/sys/module/kvm_pvm").exists()
 }
 
 /// Whether KVM says that it uses nested page tables, and not shadow ones.

@@ -25,8 +25,8 @@ mod virtual_memory;
 mod vm;
 
 #[doc(hidden)]
-pub use kvm::usable as usable_kvm;
-pub(crate) use kvm::{open, run};
+pub use kvm::{is_busy as is_kvm_busy, runs_programs as kvm_runs_programs, usable as usable_kvm};
+pub(crate) use kvm::{open, run, start};
 use processor::{Processor, guest_msrs};
 pub(super) use repeat::RepeatedExit;
 pub use vm::Vm;

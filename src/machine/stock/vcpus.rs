@@ -85,8 +85,11 @@ impl Slot {
     }
 
     /// Runs the processor until it is to be parked, or has made a request.
-    fn run(&self, bus: &Bus, waker: &Waker) -> Result<(), KvmError> {
+    fn run(&self, bus: &Bus, waker: &Waker, is_first: bool) -> Result<(), KvmError> {
         let (vcpu, is_to_park) = (&mut *lock(&self.vcpu), || self.immediate_exit().load(SeqCst) != 0);
+        if is_first {
+            vcpu::start(&mut vcpu.fd)?;
+        }
         loop {
             // The flag is read first: an interruption that KVM reports after that has completed the last access.
             let was_to_park = is_to_park();
@@ -166,7 +169,7 @@ impl Gate {
         for run in 1.. {
             let orders = self.opened.wait_while(lock(&self.orders), |orders| orders.runs < run);
             let Some(waker) = orders.unwrap_or_else(PoisonError::into_inner).waker.clone() else { return };
-            let run = AssertUnwindSafe(|| slot.run(bus, &waker).map_err(StockError::Kvm));
+            let run = AssertUnwindSafe(|| slot.run(bus, &waker, run == 1).map_err(StockError::Kvm));
             if let Err(error) = catch_unwind(run).unwrap_or(Err(StockError::Panicked)) {
                 slot.access(bus, &waker, |devices, _| devices.ask(Request::Fail(error)));
             }

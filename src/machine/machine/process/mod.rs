@@ -35,7 +35,6 @@ mod vcpu;
 use std::arch::x86_64::{__cpuid_count, _xgetbv};
 
 use kvm_bindings::{CpuId, kvm_cpuid_entry2};
-use nix::libc;
 
 use super::cpuid::STATE;
 
@@ -48,10 +47,7 @@ pub(super) use vcpu::ProcessVcpu;
 
 /// The CPUID leaves of the host, as far as templates use them.
 pub(super) fn supported_cpuid() -> Result<CpuId, ProcessError> {
-    const FSGSBASE_IS_ON: u64 = 2;
-    const OSXSAVE: u32 = 1 << 27;
-    // SAFETY: reads a number that the kernel has given to this process.
-    if unsafe { libc::getauxval(libc::AT_HWCAP2) } & FSGSBASE_IS_ON == 0 || __cpuid_count(1, 0).ecx & OSXSAVE == 0 {
+    if !super::requirements::are_met() {
         return Err(ProcessError::OldHost);
     }
     let leaves = [0, 1, 7, 0x8000_0000, 0x8000_0001, 0x8000_0008].map(|leaf| (leaf, 0));

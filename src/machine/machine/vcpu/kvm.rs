@@ -1,5 +1,8 @@
 //! The back end `kvm`. Only this module uses KVM's exits: it converts them to [`Exit`].
 
+use std::sync::atomic::AtomicU8;
+use std::sync::atomic::Ordering::SeqCst;
+
 use kvm_bindings::{
     CpuId, KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2, KVM_CAP_X86_MSR_FILTER, KVM_DIRTY_LOG_MANUAL_PROTECT_ENABLE,
     KVM_EXIT_FAIL_ENTRY, KVM_EXIT_INTERNAL_ERROR, KVM_EXIT_IO, KVM_EXIT_IO_IN, KVM_EXIT_MEMORY_FAULT, KVM_EXIT_MMIO,
@@ -7,12 +10,13 @@ use kvm_bindings::{
     kvm_interrupt, kvm_msr_entry, kvm_regs, kvm_run, kvm_sregs, kvm_vcpu_events, kvm_xcrs, kvm_xsave,
 };
 use kvm_ioctls::{Cap, Kvm, MsrFilterDefaultAction, MsrFilterRange, MsrFilterRangeFlags, VcpuExit, VcpuFd, VmFd};
+use nix::sys::signal::{SigSet, SigmaskHow};
 use vmm_sys_util::ioctl::ioctl_with_ref;
 
 use super::processor::{GUEST_MSRS, Processor, guest_msrs};
 use super::{Exit, KvmError, failed};
-use crate::machine::cpuid;
 use crate::machine::snapshot::CpuidLeaf;
+use crate::machine::{cpuid, requirements};
 
 /// The ioctls that `kvm-ioctls` has no wrapper for.
 mod ioctl {
@@ -33,6 +37,19 @@ pub(crate) fn open() -> Result<Kvm, KvmError> {
 /// Checks that this process can open a KVM that has what every guest needs.
 pub fn usable() -> Result<(), KvmError> {
     check(&open()?)
+}
+
+/// Whether KVM makes no virtual machine for now, because another hypervisor has the processor, or memory is short.
+pub fn is_busy() -> bool {
+    let refusal = open().ok().and_then(|kvm| kvm.create_vm().err());
+    refusal.is_some_and(|it| matches!(it.errno(), libc_errno::EBUSY | libc_errno::ENOMEM | libc_errno::EINTR))
+}
+
+/// Checks what the kernel for Linux programs needs besides. Other guests do without it.
+pub fn runs_programs() -> Result<(), KvmError> {
+    // PVM has the instructions of its host, and does not announce them.
+    let is_offered = cpuid::registers(&supported_cpuid()?, 7)[1] & cpuid::FSGSBASE != 0;
+    if is_offered || requirements::has_fsgsbase() { Ok(()) } else { Err(KvmError::Missing(requirements::lacking())) }
 }
 
 fn check(kvm: &Kvm) -> Result<(), KvmError> {
@@ -56,6 +73,9 @@ pub(super) fn create_vm(has_root_image: bool) -> Result<VmFd, KvmError> {
     check(&kvm)?;
     if has_root_image && !kvm.check_extension(Cap::ReadonlyMem) {
         return Err(KvmError::Missing("KVM_CAP_READONLY_MEM"));
+    }
+    if has_root_image {
+        runs_programs()?;
     }
     let vm = kvm.create_vm().map_err(failed("KVM_CREATE_VM"))?;
     let allow_all = [0xffu8; 1];
@@ -103,6 +123,29 @@ fn unexpected_exit(run: &kvm_run) -> Result<Exit<'static>, KvmError> {
     Err(KvmError::Failed { what, code })
 }
 
+/// Makes a vCPU's first `KVM_RUN`, with all signals blocked and without entering the guest.
+///
+/// That call starts a thread in the kernel, which fails if a signal is pending. Linux 6.13, and the stable kernels with
+/// its change, then answer this and every later `KVM_RUN` with ENOMEM.
+pub(crate) fn start(fd: &mut VcpuFd) -> Result<(), KvmError> {
+    // Another thread may set the flag to 1 meanwhile, which must stay.
+    const OWN: u8 = 2;
+    // SAFETY: the flag is in the mapping of `kvm_run`, which lives as long as `fd`. Other threads access it atomically.
+    let immediate_exit = unsafe { AtomicU8::from_ptr(&raw mut fd.get_kvm_run().immediate_exit) };
+    let failed_mask = |error| failed("sigprocmask")(kvm_ioctls::Error::new(error as i32));
+    let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK).map_err(failed_mask)?;
+    let _ = immediate_exit.compare_exchange(0, OWN, SeqCst, SeqCst);
+    let result = fd.run().map(drop);
+    let _ = immediate_exit.compare_exchange(OWN, 0, SeqCst, SeqCst);
+    mask.thread_set_mask().map_err(failed_mask)?;
+    match result {
+        Err(source) if !matches!(source.errno(), libc_errno::EINTR | libc_errno::EAGAIN) => {
+            Err(failed("KVM_RUN")(source))
+        }
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
 /// Runs a vCPU to its next exit.
 pub(crate) fn run(fd: &mut VcpuFd) -> Result<Exit<'_>, KvmError> {
     let run: *const kvm_run = fd.get_kvm_run();
@@ -128,6 +171,7 @@ pub(crate) fn run(fd: &mut VcpuFd) -> Result<Exit<'_>, KvmError> {
 /// The one vCPU of a virtual machine.
 pub(super) struct KvmVcpu {
     fd: VcpuFd,
+    has_started: bool,
 }
 
 impl KvmVcpu {
@@ -135,7 +179,16 @@ impl KvmVcpu {
         let fd = vm.create_vcpu(0).map_err(failed("KVM_CREATE_VCPU"))?;
         let leaves = cpuid::to_kvm(cpu).ok_or(KvmError::Missing("room for the guest's CPUID leaves"))?;
         fd.set_cpuid2(&leaves).map_err(failed("KVM_SET_CPUID2"))?;
-        Ok(KvmVcpu { fd })
+        Ok(KvmVcpu { fd, has_started: false })
+    }
+
+    /// This waits for the thread that runs it, because a change of threads is slow in KVM.
+    fn started(&mut self) -> Result<&mut VcpuFd, KvmError> {
+        if !self.has_started {
+            start(&mut self.fd)?;
+            self.has_started = true;
+        }
+        Ok(&mut self.fd)
     }
 }
 
@@ -146,7 +199,7 @@ fn msr_list(values: impl Iterator<Item = (u32, u64)>) -> Result<Msrs, KvmError> 
 
 impl Processor for KvmVcpu {
     fn run(&mut self) -> Result<Exit<'_>, KvmError> {
-        run(&mut self.fd)
+        run(self.started()?)
     }
 
     fn is_memory_fault(&mut self, error: &KvmError) -> bool {
@@ -157,7 +210,7 @@ impl Processor for KvmVcpu {
     }
 
     fn complete_access(&mut self) -> Result<bool, KvmError> {
-        self.fd.set_kvm_immediate_exit(1);
+        self.started()?.set_kvm_immediate_exit(1);
         let result = self.fd.run().map(|_| ());
         self.fd.set_kvm_immediate_exit(0);
         match result {
@@ -297,11 +350,13 @@ impl Processor for KvmVcpu {
     }
 }
 
-/// Error numbers of `KVM_RUN`, from the kernel's `errno-base.h`.
+/// Error numbers of KVM's calls, from the kernel's `errno-base.h`.
 mod libc_errno {
     pub const EINTR: i32 = 4;
     pub const EAGAIN: i32 = 11;
+    pub const ENOMEM: i32 = 12;
     pub const EFAULT: i32 = 14;
+    pub const EBUSY: i32 = 16;
 }
 
 #[cfg(test)]
