@@ -13,7 +13,7 @@ use lockstep::log::entry::Body;
 use lockstep::log::file::LogReader;
 use lockstep::machine::interface::EndReason;
 use lockstep::machine::{Machine, Tracking, root_image};
-use support::linux::{compiled_image, is_software};
+use support::linux::{brought_or_compiled_image, is_software};
 use support::recording::machine::{Terminal, read_log};
 use support::recording::process::{lockstep, path, text};
 
@@ -21,9 +21,7 @@ use support::recording::process::{lockstep, path, text};
 const HEAP_PAGES: usize = 8192;
 
 fn image(directory: &Path) -> String {
-    // An emulated host has no compiler, so scripts/test-emulated brings the image.
-    std::env::var("LOCKSTEP_LONG_LOOPS_IMAGE")
-        .unwrap_or_else(|_| compiled_image(directory, include_str!("programs/long_loops.c")))
+    brought_or_compiled_image(directory, "long_loops", include_str!("programs/long_loops.c"))
 }
 
 fn record(directory: &Path, image: &str, pattern: &str) -> PathBuf {

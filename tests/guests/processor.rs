@@ -7,7 +7,7 @@ use lockstep::log::entry::Body;
 use lockstep::machine::Backend;
 use lockstep::machine::cpu::Cpu;
 use lockstep::machine::{cpuid, vcpu};
-use support::linux::{UNREPLAYABLE, compiled_image, is_software};
+use support::linux::{UNREPLAYABLE, brought_or_compiled_image, compiled_image, is_software};
 use support::recording::machine::{read_log, write_log};
 use support::recording::process::{lockstep, path, start, text};
 
@@ -93,9 +93,7 @@ fn frequent_digests_leave_a_guest_time_to_run_after_a_preemption() {
 #[test]
 fn generated_code_that_writes_much_is_rarely_preempted() {
     let directory = tempfile::tempdir().unwrap();
-    // An emulated host has no compiler, so scripts/test-emulated brings the image.
-    let image = std::env::var("LOCKSTEP_TRIPWIRES_IMAGE")
-        .unwrap_or_else(|_| compiled_image(directory.path(), include_str!("programs/tripwires.c")));
+    let image = brought_or_compiled_image(directory.path(), "tripwires", include_str!("programs/tripwires.c"));
     let log = directory.path().join("log");
     for pattern in ["sweep", "scatter"] {
         let record = ["record", "--overwrite", "--memory", "272", "--digest-interval", "200", "--log", path(&log)];

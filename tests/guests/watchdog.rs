@@ -2,14 +2,14 @@
 
 use lockstep::testbed::pair::{Host, words};
 use lockstep::testbed::process::Process;
-use support::linux::compiled_image;
+use support::linux::brought_or_compiled_image;
 use support::pair::{Pair, Setup};
 use support::recording::process::{lockstep, path, text};
 use tempfile::TempDir;
 
 fn image() -> (TempDir, String) {
     let directory = tempfile::tempdir().unwrap();
-    let image = compiled_image(directory.path(), include_str!("programs/hang.c"));
+    let image = brought_or_compiled_image(directory.path(), "hang", include_str!("programs/hang.c"));
     (directory, image)
 }
 

@@ -97,6 +97,11 @@ pub fn compiled_image(directory: &Path, code: &str) -> String {
     image.display().to_string()
 }
 
+/// The same, unless `scripts/test-emulated` has brought the image of this `name`. Its hosts have no compiler.
+pub fn brought_or_compiled_image(directory: &Path, name: &str, code: &str) -> String {
+    std::env::var(format!("LOCKSTEP_{}_IMAGE", name.to_uppercase())).unwrap_or_else(|_| compiled_image(directory, code))
+}
+
 /// Whether guests run without hardware virtualisation here: on PVM, or on the back end `process`.
 pub fn is_software() -> bool {
     Backend::current() == Backend::Process || Path::new("/sys/module/kvm_pvm").exists()
