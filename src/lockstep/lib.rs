@@ -29,6 +29,7 @@
 //! | [`guest`] | contains the built-in guest images (sources in `guest/`) |
 //! | `boot` | turns a launch into what a machine boots |
 //! | [`testbed`] | starts hosts, pairs and clients on one machine, for the demo, the benchmarks and the tests |
+//! | `trial` | lets a host prove that it replays, before it runs a VM |
 //! | [`mod@bench`] | the benchmarks of `lockstep bench` |
 //! | [`web`] | the HTTP server of `--http`: the page, the JSON API, and the metrics |
 //! | [`cli`] | the command line; one file for each command |
@@ -52,6 +53,7 @@ pub mod cli;
 mod damage;
 pub mod guest;
 pub mod testbed;
+mod trial;
 #[cfg(feature = "http")]
 pub mod web;
 

@@ -124,7 +124,63 @@ fn every_view_of_a_cluster_names_its_faults_and_what_the_next_loss_would_stop() 
     shows(&computers, STATUS, &["c: its disk is failing"]);
 
     ["b", "c"].into_iter().for_each(|host| computers.crash(host));
-    shows(&computers, STATUS, &["It is unknown whether the services are up.", "To do: Start b, c", "lockstep cluster recover"]);
+    shows(
+        &computers,
+        STATUS,
+        &["It is unknown whether the services are up.", "To do: Start b, c", "lockstep cluster recover"],
+    );
     metrics_have(&computers, &["lockstep_cluster_majority 0"]);
     receiver.item("finding", "a: it reaches no majority");
+}
+
+/// The services of two projects. That of `blog` keeps crashing.
+const PROJECTS: [(&str, &str); 2] = [
+    ("shop", "{db: {<<: *all, volumes: ['data:/data']}, web: *all}\nvolumes: {data: {x-lockstep: {size: 16M}}}"),
+    ("blog", "{app: {<<: *all, command: [sh, -c, 'sleep 0.2; exit 1']}}"),
+];
+
+#[test]
+fn the_status_and_the_page_begin_with_the_services_when_an_application_or_a_host_fails() {
+    const STATUS: &str = "lockstep cluster status";
+    let registry = Registry::start();
+    registry.push("service:1", &Image::busybox(json!({ "Env": ["PATH=/bin"], "Cmd": ["sleep", "1d"] })));
+    let mut computers = Computers::up(Layout::RoutedWithSystemd, &["a", "b", "c"]);
+    computers.variables.retain(|(name, _)| name != "LOCKSTEP_NO_TRIAL");
+    computers.reach_registry("a", &registry);
+    computers.run("a", "mkdir -p /etc/lockstep; echo 'http = \"7780\"' >/etc/lockstep/agent.toml");
+    let join = computers.start("a", "lockstep cluster init").line_with("lockstep cluster join");
+    ["b", "c"].into_iter().for_each(|host| drop(computers.run(host, &join)));
+    shows(&computers, STATUS, &["There are no services yet.\n", "any one host"]);
+    computers.run("c", "ls /var/lib/lockstep/cluster/agent/trials/*-passed.json");
+    for (name, services) in PROJECTS {
+        let all = "x-all: &all {image: 'service:1', mem_limit: 272m, restart: always, stop_grace_period: 0s}";
+        std::fs::write(computers.home("a").join(name), format!("name: {name}\n{all}\nservices: {services}\n")).unwrap();
+    }
+    let said = computers.run("a", "lockstep compose -f ~/shop up -d");
+    assert!(!said.contains("no host runs it"), "{said}");
+    shows(&computers, STATUS, &["Both services are up.\n\nNAME ", "any one host"]);
+
+    computers.run("a", "lockstep compose -f ~/blog up -d || true");
+    let down = "2 of 3 services are up. Down: blog-app.\nCause: VM blog-app: it does not run: ";
+    shows(&computers, STATUS, &[down, "booted again", "not the cluster", "any one host"]);
+    computers.run("a", "lockstep compose -f ~/blog down");
+    computers.run("a", "lockstep protect other --guest idle");
+
+    let page = computers.within("a", || web::browse("127.0.0.1:7780/", "--dump-dom"));
+    let places =
+        ["<h3>shop</h3>", "<b>db</b>", "<b>web</b>", "<h3>Other VMs</h3>", "<b>other</b>"].map(|it| page.find(it));
+    assert!(places.is_sorted() && places[0].is_some(), "{places:?}\n{page}");
+
+    computers.crash("c");
+    let lead = "All 3 services are up, but at risk.\nCause: c does not answer.\nTo do: Start it";
+    let said = shows(&computers, STATUS, &[lead, "VMs have no quorum"]);
+    assert!(!said.contains("the log of"), "{said}");
+    for command in [STATUS, "lockstep vms", "lockstep hosts"] {
+        let said = computers.run("a", &format!("script -qec 'stty rows 24 cols 80; {command}' /dev/null"));
+        println!("{said}");
+        let mut rows = said.lines().filter(|line| line.trim().contains("  "));
+        assert!(rows.all(|line| line.trim_end().chars().count() <= 80), "{said}");
+    }
+    let cluster = computers.within("a", || web::json("127.0.0.1:7780", "/api/cluster"));
+    assert_eq!(cluster["headline"]["cause"], "c does not answer.");
 }

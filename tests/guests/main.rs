@@ -48,5 +48,6 @@ mod smoke;
 mod snapshots;
 mod stock_errors;
 mod streams;
+mod trial;
 mod volume_growth;
 mod watchdog;

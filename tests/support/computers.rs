@@ -100,7 +100,8 @@ impl Computers {
         BufReader::new(init.stdout.take().expect("a pipe")).read_line(&mut said).expect("a line");
         assert_eq!(said, "ready\n");
         // No test reaches Docker Hub.
-        let variables = vec![("LOCKSTEP_REGISTRY_MIRROR".into(), "none".into())];
+        let variables =
+            vec![("LOCKSTEP_REGISTRY_MIRROR".into(), "none".into()), ("LOCKSTEP_NO_TRIAL".into(), "1".into())];
         Computers { init, directory, terminals: Cell::new(0), variables }
     }
 

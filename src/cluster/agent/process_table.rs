@@ -14,6 +14,7 @@ use std::time::Duration;
 use lockstep_arbiter::names::{escape, unescape};
 use lockstep_hypervisor::console::stored;
 use lockstep_hypervisor::host::exit_report::{ExitReport, write_atomically};
+use lockstep_machine::machine::backend::{self, Backend};
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
@@ -24,8 +25,8 @@ use super::{input, plug};
 use crate::files::Directory;
 use crate::local_system::process::Process;
 use crate::local_system::reporter::NODE;
-use crate::local_system::shutdown;
 use crate::local_system::supervisor::{Child, Launch, Lifetime, Supervised};
+use crate::local_system::{shutdown, trials};
 
 pub use crate::local_system::supervisor::{MANAGED_VARIABLE, installed_program};
 
@@ -89,6 +90,9 @@ struct Entry {
     tap: Option<String>,
     /// How it ended, once that is known.
     end: Option<ExitReport>,
+    /// Whether it got the back end `process` because KVM had failed the trial of replay.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    falls_back: bool,
 }
 
 /// A process that is to be started.
@@ -329,11 +333,17 @@ impl ProcessTable {
 
     /// Starts a process.
     pub fn start(&mut self, order: Order) -> Result<u32, ProcessTableError> {
-        self.start_with(order, None)
+        self.start_with(order, None, false)
     }
 
-    /// The same, with an encoded launch as its standard input.
-    pub(super) fn start_with(&mut self, order: Order, launch: Option<Vec<u8>>) -> Result<u32, ProcessTableError> {
+    /// The same, with an encoded launch as its standard input. Unless it `boots` a guest, a process gets the back end
+    /// that the guest has had here, whatever the trial has said since: its replay may need that.
+    pub(super) fn start_with(
+        &mut self,
+        order: Order,
+        launch: Option<Vec<u8>>,
+        boots: bool,
+    ) -> Result<u32, ProcessTableError> {
         let Order { vm, number, boot, primary, tap, mut arguments, arbiter, user } = order;
         let input = launch.or_else(|| input::take_variables(&mut arguments));
         let own = self.own_directory(&vm);
@@ -351,17 +361,25 @@ impl ProcessTable {
         std::fs::remove_file(&path)
             .or_else(unless_missing)
             .map_err(|source| ProcessTableError::Write { path, source })?;
-        let job = Job { name: vm.clone(), log: self.log(&vm), temporary: own, arguments, input, arbiter };
+        let falls_back = trials::falls_back().map(|now| self.fell_back(&vm, boot).filter(|_| !boots).unwrap_or(now));
+        let backend = falls_back.map(|falls_back| if falls_back { Backend::Process } else { Backend::Kvm });
+        let job = Job { name: vm.clone(), log: self.log(&vm), temporary: own, arguments, input, arbiter, backend };
         let child = job.start(&self.directory, &self.ended)?;
         let (pid, process) = (child.process.pid, child.process.clone());
         self.children.insert(vm.clone(), child);
-        let entry = Entry { vm: vm.clone(), number, boot, primary, process, tap, end: None };
+        let falls_back = falls_back == Some(true);
+        let entry = Entry { vm: vm.clone(), number, boot, primary, process, tap, end: None, falls_back };
         // If this fails, the process can still be found through its record in the ensemble.
         if let Err(error) = self.keep(&entry) {
             tracing::warn!(error = &error as &dyn std::error::Error, "the agent's account");
         }
         self.entries.insert(vm, entry);
         Ok(pid)
+    }
+
+    /// Whether the last process of this boot of a VM has fallen back. `None`: it has had none here.
+    fn fell_back(&self, vm: &str, boot: Option<u64>) -> Option<bool> {
+        self.entries.get(vm).filter(|entry| entry.boot == boot).map(|entry| entry.falls_back)
     }
 
     /// Starts the host's storage node with these arguments, unless it runs.
@@ -389,7 +407,7 @@ impl ProcessTable {
     fn keep_daemon(&mut self, file: &str, arguments: Vec<String>, arbiter: String) -> Result<(), ProcessTableError> {
         // `processes_of` looks for the directory with a slash at its end.
         let (log, temporary) = (self.directory.join(format!("{file}.log")), self.directory.join(""));
-        let job = Job { name: String::new(), log, temporary, arguments, input: None, arbiter };
+        let job = Job { name: String::new(), log, temporary, arguments, input: None, arbiter, backend: None };
         let daemon = self.daemons.get_mut(file).expect("the table has both daemons");
         let Some(process) = daemon.keep(|| job.start(&self.directory, &self.ended))? else { return Ok(()) };
         let bytes = serde_json::to_vec(process).expect("strings and numbers can be written");
@@ -401,7 +419,8 @@ impl ProcessTable {
     pub fn failed(&mut self, order: (String, u64, Option<u64>), text: String) {
         let (vm, number, boot) = order;
         let end = Some(ExitReport::failure(text));
-        let entry = Entry { vm: vm.clone(), number, boot, end, ..Entry::default() };
+        let falls_back = self.fell_back(&vm, boot).or(trials::falls_back()) == Some(true);
+        let entry = Entry { vm: vm.clone(), number, boot, end, falls_back, ..Entry::default() };
         self.entries.insert(vm, entry);
     }
 }
@@ -415,12 +434,14 @@ struct Job {
     arguments: Vec<String>,
     input: Option<Vec<u8>>,
     arbiter: String,
+    /// `None`: that of the agent.
+    backend: Option<Backend>,
 }
 
 impl Job {
     /// Starts it for the agent with this directory. `ended` gets its name after its end.
     fn start(self, directory: &Path, ended: &mpsc::UnboundedSender<String>) -> Result<Child, ProcessTableError> {
-        let Job { name, log, temporary, arguments, input, arbiter } = self;
+        let Job { name, log, temporary, arguments, input, arbiter, backend } = self;
         let output = OpenOptions::new().create(true).append(true).mode(PRIVATE).open(&log).or_else(|error| {
             note!("cannot write {}: {error}; the messages of that process are lost", log.display());
             OpenOptions::new().write(true).open("/dev/null")
@@ -429,6 +450,7 @@ impl Job {
         let stored_output = Directory::Logs(name.clone()).path(directory);
         let prepare = |command: &mut Command| {
             command.env("LOCKSTEP_ARBITER", &arbiter).env("TMPDIR", &temporary).env(MANAGED_VARIABLE, "1");
+            command.envs(backend.map(|backend| (backend::VARIABLE, backend.name())));
             command.env(stored::DIRECTORY_VARIABLE, &stored_output);
             command.env(lockstep_image::integrity::ROOTS_VARIABLE, Directory::Images.path(directory));
             command.env(shutdown::LOCK_VARIABLE, shutdown::lock_path(directory));

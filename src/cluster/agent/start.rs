@@ -21,7 +21,7 @@ impl Driver {
     /// Starts a replica, and returns its process ID.
     pub(super) async fn start(&mut self, replica: &NewReplica) -> anyhow::Result<u32> {
         let (order, launch) = self.order(replica, &self.view).await?;
-        Ok(self.processes.start_with(order, launch)?)
+        Ok(self.processes.start_with(order, launch, matches!(replica.origin, Origin::Boot { .. }))?)
     }
 
     /// The process, and its launch if it can take one.

@@ -10,6 +10,7 @@ use super::process_table::ProcessTableError;
 use super::state_machine::{Health, Look, Stage, Survey};
 use super::taken_ports::summary;
 use super::{ingress, plug};
+use crate::local_system::trials;
 use crate::records::{Host, Replica};
 use crate::state::View;
 use crate::state::watcher::Seen;
@@ -71,6 +72,7 @@ impl Driver {
             lan: self.interfaces.links(&view, &running),
             damaged_image: self.images.damaged(),
             tried_ports: Some(tried.fingerprint.clone()).filter(|fingerprint| !fingerprint.is_empty()),
+            falls_back: trials::falls_back() == Some(true),
         };
         Survey { here: self.processes.here(), health, unreachable }
     }

@@ -24,6 +24,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::links::tables::{self, Report};
 use crate::local_system::shutdown;
 use crate::local_system::supervisor::{Child, Launch, Lifetime, Supervised};
+use crate::local_system::trials::{self, Trials};
 use crate::operations::orders::Managed;
 use crate::operations::volumes;
 use crate::state::watcher::Following;
@@ -156,15 +157,21 @@ pub(crate) async fn open() -> anyhow::Result<(Managed, InUse)> {
     let lock = host.file("commands.lock")?;
     // This waits for a daemon that is ending.
     lock.lock_shared()?;
-    if let Some(text) =
-        lockstep_machine::machine::Backend::fallback().filter(|_| !host.arbiter_listens().unwrap_or(true))
-    {
+    let is_new = !host.arbiter_listens().unwrap_or(true);
+    if let Some(text) = lockstep_machine::machine::Backend::fallback().filter(|_| is_new) {
         note!("{text}");
     }
     host.start(&["compose".into(), "serve".into()], Lifetime::OutlivesParent)?;
     let ready = timeout(START_PATIENCE, host.await_ready()).await.context("it takes too long").flatten();
     let log = host.0.join("log");
     let managed = ready.with_context(|| format!("this machine's agent does not start (see {})", log.display()))?;
+    if is_new
+        && let Some(failure) = Trials::of_agent(&host.0.join("agent")).fallback()
+        && trials::is_kvm_by_default()
+        && !trials::is_skipped()
+    {
+        note!("{failure}");
+    }
     Ok((managed, InUse { _lock: lock }))
 }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use super::progress::Stall;
 use super::survival::Harm;
-use crate::local_system::report::{DiskFault, Service};
+use crate::local_system::report::{DiskFault, FailedTrial, Service};
 use crate::operations::volumes::histories::Dispute;
 
 /// How severe a problem is.
@@ -182,6 +182,9 @@ pub enum Problem {
         #[serde(flatten)]
         symptom: Symptom,
     },
+    /// A back end of the machine has failed the trial of replay.
+    #[doc(hidden)]
+    TrialFailed(FailedTrial),
 }
 
 impl Finding {
@@ -191,6 +194,8 @@ impl Finding {
         match self.problem {
             OldDisk(ref dispute) if dispute.stops_volume() => Severity::Outage,
             OldDisk(_) => Severity::Risk,
+            TrialFailed(ref failure) if failure.falls_back => Severity::Notice,
+            TrialFailed(_) => Severity::Risk,
             LinkDown { ref unreachable, .. } if unreachable.is_empty() => Severity::Risk,
             LinkDown { .. } | LinkImpaired { .. } | RunsInDockerToo { .. } => Severity::Outage,
             NoRecords { .. }
@@ -409,6 +414,7 @@ impl fmt::Display for Problem {
                  install this release here and reboot"
             ),
             OldDisk(dispute) => dispute.fmt(f),
+            TrialFailed(failure) => failure.fmt(f),
             NoRoom => f.write_str("writes fail, because the disks of all its copies are full"),
             FewCopies { volume, copies, wanted } => {
                 write!(f, "its volume `{volume}` has {copies} of {wanted} copies (lockstep volume status {volume})")

@@ -293,6 +293,7 @@ impl<'a> Machines<'a> {
             problems.extend(is_isolated.then_some(Problem::ArbiterIsolated));
         }
         problems.extend(self.slowness(machine));
+        problems.extend(self.reports(name).find_map(|report| report.failed_trial.clone()).map(Problem::TrialFailed));
         let agent = self.seen.view.hosts.get(name).and_then(|host| host.record.as_ref());
         let image = agent.and_then(|agent| agent.labels.get(images::DAMAGED_LABEL)).cloned();
         problems.extend(image.map(|image| Problem::DamagedImage { image }));
@@ -316,11 +317,12 @@ impl<'a> Machines<'a> {
 
     /// How each machine is.
     pub fn health(&self, dependencies: &Dependencies) -> BTreeMap<String, MachineHealth> {
+        let is_made_up_for = |problem: &Problem| matches!(problem, Problem::TrialFailed(it) if it.falls_back);
         let health = |name: &String, machine: &Machine| {
             let state = match (self.lives(name, machine), machine.member.is_some_and(|member| member.is_leaving)) {
                 (false, _) => MachineState::Down,
                 (true, true) => MachineState::Leaving,
-                (true, false) if self.problems(name, machine).is_empty() => MachineState::Up,
+                (true, false) if self.problems(name, machine).iter().all(is_made_up_for) => MachineState::Up,
                 (true, false) => MachineState::Impaired,
             };
             let is_seated = machine.member.and_then(|it| it.seat).is_none_or(|seat| seat.state == SeatState::Voting);

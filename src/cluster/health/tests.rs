@@ -603,7 +603,8 @@ fn headline(seen: &Observation) -> headline::Headline {
 /// Three hosts, of which `a` and `b` have so many VMs like `db`, each with a volume and a log.
 fn with_vms(count: usize) -> Observation {
     let mut seen = cluster(3);
-    let (db, log, data) = (vm(&mut seen).clone(), seen.catalogue.logs["db"].clone(), seen.catalogue.volumes["data"].clone());
+    let (db, log, data) =
+        (vm(&mut seen).clone(), seen.catalogue.logs["db"].clone(), seen.catalogue.volumes["data"].clone());
     for name in (1..count).map(|number| format!("vm{number:02}")) {
         Arc::make_mut(&mut seen.view).vms.insert(name.clone(), db.clone());
         seen.catalogue.logs.insert(name.clone(), log.clone());
@@ -622,10 +623,13 @@ fn with_a_host_down_the_headline_has_the_services_the_cause_and_the_step_and_rep
     seen.catalogue.volumes.values_mut().for_each(|volume| _ = volume.chain.members.pop());
     let (health, said) = (assess(&seen), headline(&seen));
     assert_eq!(said.text, "All 25 services are up, but at risk.");
-    assert_eq!(said.cause.unwrap(), "c does not answer");
+    assert_eq!(said.cause.unwrap(), "c does not answer.");
     assert!(said.step.unwrap().starts_with("Start it"));
     let [detail] = &said.details[..] else { panic!("{:#?}", said.details) };
-    assert!(detail.text.contains("2 of 3 copies") && detail.text.contains("vm01, vm02, vm03 and 21 more"), "{detail:?}");
+    assert!(
+        detail.text.contains("2 of 3 copies") && detail.text.contains("vm01, vm02, vm03 and 21 more"),
+        "{detail:?}"
+    );
     let harm = "the arbiters have no majority; the logs of 25 VMs have no quorum";
     assert_eq!(brief::harms(&health.machines["a"].if_lost), harm);
     assert_eq!(brief::losses(&health.findings), [format!("if a or b is lost now, {harm}")]);
@@ -647,7 +651,9 @@ fn a_service_is_up_only_if_that_was_observed() {
     says("No service is up. Down: db.", |seen| status(seen, "a").guest = GuestState::Paused);
     says("No service is up. Down: db.", |seen| status(seen, "a").guest = GuestState::Ended(String::new()));
     says("No service is up. Down: db.", kill_c);
-    says("It is unknown whether the services are up.", |seen| (seen.error, seen.view) = (Some("?".into()), Arc::default()));
+    says("It is unknown whether the services are up.", |seen| {
+        (seen.error, seen.view) = (Some("?".into()), Arc::default())
+    });
 }
 
 #[test]
@@ -694,4 +700,20 @@ fn an_application_that_keeps_crashing_is_no_weakness_of_the_cluster_but_a_lost_v
     let mut seen = with(ended);
     seen.daemons.remove("c");
     assert!(headline(&seen).cause.unwrap().starts_with("VM db"), "the host does not explain the first line");
+}
+
+#[test]
+fn a_failed_trial_is_a_notice_if_the_host_falls_back_and_otherwise_a_risk() {
+    use crate::local_system::report::FailedTrial;
+    for (falls_back, severity, state) in
+        [(true, Severity::Notice, MachineState::Up), (false, Severity::Risk, MachineState::Impaired)]
+    {
+        let failure = FailedTrial { backend: "kvm".into(), reason: "why".into(), file: Some("/f".into()), falls_back };
+        let mut seen = cluster(3);
+        seen.agents.insert("c".into(), HostReport { failed_trial: Some(failure), ..HostReport::default() });
+        let (health, said) = (assess(&seen), headline(&seen));
+        says(&health, severity, "c: the back end `kvm` has failed the trial of replay (why)");
+        assert_eq!((health.machines["c"].state, json!(health.findings[0])["file"].as_str()), (state, Some("/f")));
+        assert!(said.cause.or_else(|| Some(said.details.first()?.text.clone())).unwrap().ends_with("the file /f"));
+    }
 }

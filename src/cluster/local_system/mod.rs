@@ -6,6 +6,7 @@
 //! | [`process`] | identifies a process, and says whether it still runs |
 //! | `supervisor` | starts the child processes of a host's daemon and of its agent |
 //! | [`report`] | what only a host can observe: whether its disks work, and why its processes end |
+//! | `trials` | whether this host has passed the trial of replay, and what follows if not |
 //! | [`reporter`] | makes that report for an agent |
 //! | `memory` | how much memory guests can get |
 //! | `options_file` | reads an administrator's TOML |
@@ -33,3 +34,5 @@ pub mod runs;
 #[doc(hidden)]
 pub mod shutdown;
 pub(crate) mod supervisor;
+#[doc(hidden)]
+pub mod trials;

@@ -32,6 +32,40 @@ pub struct HostReport {
     pub failures: Vec<Failure>,
     /// The other machines of its cluster to which it cannot connect.
     pub unreachable: Vec<String>,
+    /// Its failure in the trial of replay.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failed_trial: Option<FailedTrial>,
+}
+
+/// A back end of this host has failed the trial of replay.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[doc(hidden)]
+pub struct FailedTrial {
+    /// Its name.
+    pub backend: String,
+    /// What went wrong, in one line.
+    pub reason: String,
+    /// The file for a bug report, unless that could not be written.
+    pub file: Option<String>,
+    /// Whether new VMs use `process` instead.
+    pub falls_back: bool,
+}
+
+impl std::fmt::Display for FailedTrial {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let FailedTrial { backend, reason, file, falls_back } = self;
+        let consequence = match falls_back {
+            true => "new VMs use the back end `process`",
+            false => "a backup there may not be able to take over",
+        };
+        write!(f, "the back end `{backend}` has failed the trial of replay ({reason}), so {consequence}. ")?;
+        match file {
+            Some(file) => write!(f, "Please report this as a bug, with the file {file}"),
+            None => f.write_str("Please report this as a bug, with the output of `lockstep doctor --json`"),
+        }
+    }
 }
 
 /// The answer of a machine's daemon.

@@ -10,6 +10,7 @@ use tokio::time::timeout;
 
 use super::process::Process;
 use super::report::{DiskFault, DiskProbe, Failure, HostReport, Service};
+use super::trials;
 
 /// The agent's file with the process of its storage node. The node's output is in the same with `.log`.
 pub(crate) const NODE: &str = "storage.node";
@@ -39,7 +40,8 @@ impl Reporter {
     pub async fn report(&self) -> HostReport {
         let (own, store) = tokio::join!(self.own_disk.check(), async { self.store_disk.as_ref()?.check().await });
         let is_hung = own.as_ref().is_some_and(|disk| matches!(disk.fault, Some(DiskFault::Hung { .. })));
-        let mut report = HostReport { disks: own.into_iter().chain(store).collect(), ..HostReport::default() };
+        let (disks, failed_trial) = (own.into_iter().chain(store).collect(), trials::failure().cloned());
+        let mut report = HostReport { disks, failed_trial, ..HostReport::default() };
         if self.store_disk.is_some() && !is_hung {
             let data = self.data.clone();
             if let Ok(Ok(failure)) = timeout(READ_PATIENCE, spawn_blocking(move || node_failure(&data))).await {

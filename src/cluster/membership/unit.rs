@@ -20,7 +20,7 @@ const COMPANIONS: [(&str, &str, &str); 3] = [
     ("/etc/needrestart", "conf.d/lockstep-local.conf", include_str!("../../../packaging/needrestart.conf")),
 ];
 /// The variables that the unit takes over from the command that enables it.
-const INHERITED: [&str; 3] = ["LOCKSTEP_BACKEND", "LOCKSTEP_LOG", "LOCKSTEP_NO_SECCOMP"];
+const INHERITED: [&str; 4] = ["LOCKSTEP_BACKEND", "LOCKSTEP_LOG", "LOCKSTEP_NO_SECCOMP", "LOCKSTEP_NO_TRIAL"];
 
 fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
     let status = Command::new("systemctl").args(arguments).status().context("cannot run systemctl")?;

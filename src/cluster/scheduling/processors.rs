@@ -40,6 +40,11 @@ pub(super) fn backend(agent: &Host) -> &str {
     agent.labels.get(BACKEND_LABEL).map_or(Backend::Kvm.name(), String::as_str)
 }
 
+/// Gives a host the labels of the back end `process`.
+pub(crate) fn label_as_process(host: &mut Host) {
+    host.labels.extend([BACKEND_LABEL, NO_STOCK_KERNELS].map(|label| (label.into(), Backend::Process.name().into())));
+}
+
 pub(super) fn instruction_sets(agent: &Host) -> Option<Cpu> {
     agent.instruction_sets.parse().ok()
 }

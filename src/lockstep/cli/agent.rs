@@ -122,6 +122,24 @@ pub struct AgentArgs {
 }
 
 impl AgentArgs {
+    pub(super) fn host_name(&self) -> anyhow::Result<String> {
+        let name = match &self.host {
+            Some(name) => name.clone(),
+            None => nix::unistd::gethostname()?.to_string_lossy().into_owned(),
+        };
+        ensure!(
+            lockstep_arbiter::is_name(&name),
+            "invalid host name `{name}`: it must have 1 to {} bytes and no control characters",
+            lockstep_arbiter::MAX_NAME
+        );
+        Ok(name)
+    }
+
+    pub(super) fn data_directory(&self, host: &str) -> PathBuf {
+        let default = || format!("/var/lib/lockstep/agent-{}", lockstep_arbiter::names::escape(host)).into();
+        self.data.clone().unwrap_or_else(default)
+    }
+
     fn limits(&self) -> Limits {
         let mut limits = Limits::default();
         (limits.reserve, limits.recordings) = (self.keep_free, self.recording_budget);
@@ -178,15 +196,7 @@ fn most_of_the_memory() -> anyhow::Result<u64> {
 /// Runs `lockstep agent`.
 pub fn run(args: AgentArgs) -> anyhow::Result<ExitCode> {
     space::configure(args.limits());
-    let name = match args.host {
-        Some(name) => name,
-        None => nix::unistd::gethostname()?.to_string_lossy().into_owned(),
-    };
-    ensure!(
-        lockstep_arbiter::is_name(&name),
-        "invalid host name `{name}`: it must have 1 to {} bytes and no control characters",
-        lockstep_arbiter::MAX_NAME
-    );
+    let name = args.host_name()?;
     for (option, interface) in [("--bridge", &args.bridge), ("--uplink", &args.uplink)] {
         if let Some(interface) = interface
             && nix::net::if_::if_nametoindex(interface.as_str()).is_err()
@@ -207,9 +217,7 @@ pub fn run(args: AgentArgs) -> anyhow::Result<ExitCode> {
              --address",
     )?;
     let capacity_mib = args.capacity.map_or_else(most_of_the_memory, Ok)?;
-    let data = args
-        .data
-        .unwrap_or_else(|| format!("/var/lib/lockstep/agent-{}", lockstep_arbiter::names::escape(&name)).into());
+    let data = args.data_directory(&name);
     let backend = (BACKEND_LABEL.into(), Backend::current().name().into());
     let labels: BTreeMap<String, String> = args.label.into_iter().chain(label_of_kvm()).chain([backend]).collect();
     let host = Host {

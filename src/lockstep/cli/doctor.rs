@@ -77,12 +77,8 @@ pub fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
     for finding in always.into_iter().chain(host::firewall()).chain(system::findings()) {
         found(finding)?;
     }
-    for (check, trial) in [("replay", trial::replay as fn() -> anyhow::Result<String>), ("failover", trial::failover)] {
-        found(match runs_guests.then(trial) {
-            Some(Ok(detail)) => Finding::ok(check, detail),
-            Some(Err(error)) => Finding::failed(check, format!("{error:#}"), trial::REMEDY),
-            None => Finding::skipped(check),
-        })?;
+    for (check, trial) in [("replay", trial::replay as fn() -> Finding), ("failover", trial::failover)] {
+        found(if runs_guests { trial() } else { Finding::skipped(check) })?;
     }
     let is_healthy = findings.iter().all(|finding| finding.verdict != Verdict::Failed);
     if args.json {

@@ -121,7 +121,7 @@ pub struct Cli {
     #[arg(value_delimiter = ',', value_parser = user_id)]
     trust_user: Vec<u32>,
     /// What runs guests on this host: `kvm`, or `process`, which needs no /dev/kvm. By default it is the one in
-    /// LOCKSTEP_BACKEND, or else KVM if that is usable
+    /// LOCKSTEP_BACKEND, or else KVM if that is usable and passes the trial of replay
     #[arg(long, value_name = "NAME", global = true)]
     backend: Option<Backend>,
     #[command(subcommand)]
@@ -202,16 +202,17 @@ enum Command {
 }
 
 impl Command {
-    fn guests(&self) -> Guests {
+    fn guests(&self) -> anyhow::Result<Guests> {
         use Command::*;
-        match self {
-            Run(_) | Record(_) | Replay(_) | Debug(_) | Primary(_) | Backup(_) | Restore(_) => Guests::Runs,
-            Agent(_) | Demo(_) => Guests::Runs,
+        Ok(match self {
+            Run(_) | Record(_) | Primary(_) | Backup(_) | Restore(_) | Demo(_) => Guests::Hosts,
+            Agent(args) => Guests::Manages(args.data_directory(&args.host_name()?)),
+            Replay(_) | Debug(_) => Guests::Runs,
             #[cfg(not(demo))]
             Bench(_) => Guests::Runs,
             Doctor(_) => Guests::Checks,
             _ => Guests::Elsewhere,
-        }
+        })
     }
 }
 
@@ -280,13 +281,13 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     if matches!(cli.command, Run(_) | Record(_) | Primary(_) | Backup(_) | Restore(_)) {
         allocator::tune_for_hypervisor();
     }
-    backend::settle(cli.backend, cli.command.guests())?;
     lockstep_transport::configure(Settings { keys: cli.keys, insecure_plaintext: cli.insecure_plaintext });
     lockstep_transport::trust_users(cli.trust_user);
     if let Some(images) = cache::directory() {
         root_image::keep_index(images.join(cache::INDEX));
     }
     crate::testbed::process::IS_THE_PROGRAM.store(true, std::sync::atomic::Ordering::Relaxed);
+    backend::settle(cli.backend, cli.command.guests()?)?;
     let end = match cli.command {
         Command::Run(args) => run::run(args),
         Command::Record(args) => record::record(args),

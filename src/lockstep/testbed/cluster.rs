@@ -121,7 +121,9 @@ impl Cluster {
         let mut command = Command::new("setsid");
         command.args(["nsenter", "--mount", "--uts", "--target", &self.computers[computer].pid().to_string()]);
         command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default()).env(MIRROR_VARIABLE, NO_MIRROR);
-        command.env("DOCKER_HOST", "unix:///nonexistent");
+        command
+            .env("DOCKER_HOST", "unix:///nonexistent")
+            .env(lockstep_cluster::local_system::trials::SKIP_VARIABLE, "1");
         command.env("HOME", self.directory().join(computer.to_string()).join("home"));
         // Otherwise each host would choose by itself, and a report could name another back end than it has measured.
         command.env(backend::VARIABLE, Backend::current().name()).envs(self.environment.iter().copied());

@@ -72,6 +72,8 @@ pub fn lockstep_at(program: &Path, arguments: impl IntoIterator<Item = impl AsRe
     command.env(MIRROR_VARIABLE, NO_MIRROR);
     // Nor must `compose` reach this machine's Docker Engine.
     command.env("DOCKER_HOST", "unix:///nonexistent").env_remove("DOCKER_CONTEXT");
+    // Each new home directory and each new agent would repeat the trial.
+    command.env(lockstep_cluster::local_system::trials::SKIP_VARIABLE, "1");
     command
 }
 

@@ -226,6 +226,8 @@ fn command(executable: &Path, test: &str, package: &Package) -> Command {
     let mut command = Command::new(executable);
     command.args(["--exact", "--nocapture", test]).current_dir(&package.directory);
     command.env("CARGO_PKG_NAME", &package.name).env("RUST_TEST_THREADS", "1");
+    // Each new home directory would repeat the host's trial of replay. `guests trial::` tests that.
+    command.env("LOCKSTEP_NO_TRIAL", "1");
     command
 }
 

@@ -14,7 +14,7 @@ pub fn start(arguments: &[&str]) -> Process {
 /// Starts a command that may run `lockstep`. Variables that change what it prints are removed from its environment.
 #[track_caller]
 pub fn spawn(mut command: Command) -> Process {
-    command.env_remove("LOCKSTEP_LOG").env_remove("RUST_BACKTRACE");
+    command.env_remove("LOCKSTEP_LOG").env_remove("RUST_BACKTRACE").env("LOCKSTEP_NO_TRIAL", "1");
     Process::start("process", command, None).unwrap()
 }
 

@@ -9,7 +9,7 @@ use crate::files::images::DAMAGED_LABEL;
 use crate::records::Host;
 use crate::scheduling::lan::LanLink;
 use crate::scheduling::sick_disk::Sickness;
-use crate::scheduling::slow_hosts;
+use crate::scheduling::{processors, slow_hosts};
 use crate::state::View;
 
 const STAGE_LABEL: &str = "shutting-down";
@@ -28,6 +28,8 @@ pub struct Health {
     pub damaged_image: Option<RootId>,
     /// The fingerprint of the published ports that it has tried to open.
     pub tried_ports: Option<String>,
+    /// Whether KVM has failed the trial of replay, so that new VMs use `process`.
+    pub falls_back: bool,
 }
 
 impl Health {
@@ -37,6 +39,9 @@ impl Health {
         host.labels.extend(self.tried_ports.clone().map(|fingerprint| (TRIED_LABEL.into(), fingerprint)));
         host.labels.extend(self.disk.map(Sickness::label));
         host.labels.extend(slow_hosts::label(&self.slow_hosts));
+        if self.falls_back {
+            processors::label_as_process(host);
+        }
     }
 }
 

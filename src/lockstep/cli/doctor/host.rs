@@ -8,12 +8,15 @@ use caps::{CapSet, Capability};
 use lockstep_abi::cpu::host;
 use lockstep_machine::machine::cpu::Level;
 use lockstep_machine::machine::vcpu::{self, KvmError, Vcpu};
-use lockstep_machine::machine::{Backend, cpuid, memory, processors};
+use lockstep_machine::machine::{Backend, cpuid, memory, processors, requirements};
 use lockstep_os::priority::set_realtime_priority;
 use lockstep_transport::KeysError;
 use nix::libc;
 
 use super::{Finding, Verdict};
+
+/// The remedy for a processor that does not meet the [`requirements`]. The error says how to get one that does.
+const NO_PROGRAMS: &str = "No container runs here until that is changed.";
 
 fn make_machine() -> anyhow::Result<Vcpu> {
     Ok(Vcpu::new(memory::map(memory::MIN)?, None, &cpuid::template(&vcpu::host_cpuid()?), true)?)
@@ -23,7 +26,7 @@ fn make_machine() -> anyhow::Result<Vcpu> {
 pub(super) fn kvm_and_backend() -> [Finding; 2] {
     let backend = Backend::current();
     if backend == Backend::Kvm {
-        let kvm = kvm(make_machine().map(drop));
+        let kvm = kvm(make_machine().and_then(|_| Ok(vcpu::kvm_runs_programs()?)));
         let is_there = kvm.verdict != Verdict::Failed;
         return [kvm, if is_there { Finding::ok("backend", backend.name()) } else { Finding::skipped("backend") }];
     }
@@ -34,7 +37,10 @@ pub(super) fn kvm_and_backend() -> [Finding; 2] {
     let detail = format!(
         "{backend}: stock kernels (--kernel) cannot run, and generated code with `rdtsc` needs the slower safe mode"
     );
-    let remedy = "It needs Linux 5.15 or later, and a container must allow seccomp filters and memfd_create.";
+    let remedy = match requirements::are_met() {
+        true => "It needs Linux 5.15 or later, and a container must allow seccomp filters and memfd_create.",
+        false => NO_PROGRAMS,
+    };
     [
         kvm,
         make_machine().map_or_else(
@@ -65,10 +71,14 @@ fn kvm(made: anyhow::Result<()>) -> Finding {
         Some(KvmError::Open(cause)) if matches!(cause.errno(), libc::EACCES | libc::EPERM) => {
             "Join the group of /dev/kvm (sudo usermod -aG kvm $USER) and log in again."
         }
-        Some(KvmError::Open(_) | KvmError::NotKvm(_)) => {
-            "Turn on VT-x or AMD-V in the firmware, or nested virtualisation in a cloud, and load kvm_intel or kvm_amd. \
-             A container needs --device /dev/kvm."
+        Some(KvmError::Open(_) | KvmError::NotKvm(_)) if requirements::is_in_vm() => {
+            "This host is a VM. For KVM, set its processor type to `host`, and turn on nested virtualisation below it. A \
+             container needs --device /dev/kvm."
         }
+        Some(KvmError::Open(_) | KvmError::NotKvm(_)) => {
+            "Turn on VT-x or AMD-V in the firmware, and load kvm_intel or kvm_amd. A container needs --device /dev/kvm."
+        }
+        Some(KvmError::Missing(_)) if vcpu::usable_kvm().is_ok() && !requirements::are_met() => NO_PROGRAMS,
         Some(KvmError::Missing(_)) => "Use Linux 5.10 or later.",
         _ => "Stop other hypervisors, such as VirtualBox, and look at `dmesg`.",
     };

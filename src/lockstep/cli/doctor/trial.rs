@@ -1,54 +1,53 @@
 //! Checks that run a guest: the program in `guest/stress`, with this program's own commands.
 
-use std::path::Path;
+use lockstep_cluster::local_system::trials::Trials;
+use lockstep_machine::machine::Backend;
 
-use anyhow::{Context, ensure};
-use lockstep_abi::cpu::host;
-use lockstep_machine::machine::processors;
-
-use crate::guest;
+use super::Finding;
+use crate::testbed::PATIENCE;
 use crate::testbed::pair::{Host, Vm, hear, words};
-use crate::testbed::process::{Process, lockstep};
+use crate::testbed::process::Process;
+use crate::trial::{self, ROUNDS, Verdict, program};
 
 /// What to do about a trial that fails.
-pub(super) const REMEDY: &str =
+const REMEDY: &str =
     "Protect nothing on this host yet. Please report this as a bug, with the output of `lockstep doctor --json`.";
 
-/// Rounds of the program in a recording, and in each step of a failover.
-const ROUNDS: u32 = 3;
-
-/// Writes the program's image into `directory`. Returns the options that name it, and those that boot it.
-fn program(directory: &Path, rounds: u32) -> anyhow::Result<(Vec<String>, Vec<String>)> {
-    let image = directory.join("stress.img");
-    guest::write_stress_image(&image)?;
-    let clock = if processors::host_kind() & host::SOFTWARE == 0 { "rdtsc" } else { "" };
-    let boots = words(&format!("--memory 272 -- /stress {rounds} {clock}"));
-    Ok((
-        vec!["--root".into(), image.to_str().context("the name of the temporary directory is no UTF-8")?.into()],
-        boots,
-    ))
+/// Runs the trial of replay, whatever its earlier verdict.
+pub(super) fn replay() -> Finding {
+    let (trials, backend) = (Trials::of_user(), Backend::current());
+    match (trial::run(&trials, backend, PATIENCE), trials.failure(backend)) {
+        (Verdict::Passed(result), None) => {
+            Finding::ok("replay", format!("forks, faults, signals, vector and generated code: {result}"))
+        }
+        (Verdict::Passed(_), Some(earlier)) => {
+            let remedy = format!("To use `{backend}` all the same, delete that file.");
+            let detail = format!("it has passed now, but failed before: see {}", earlier.file.unwrap_or_default());
+            Finding::warning("replay", detail, &remedy)
+        }
+        (Verdict::Failed(failure), _) => {
+            let remedy = failure.file.map(|file| format!("Please report this as a bug, with the file {file}."));
+            Finding::failed("replay", failure.reason, remedy.as_deref().unwrap_or(REMEDY))
+        }
+        (Verdict::Open(reason), _) => {
+            Finding::failed("replay", reason, &format!("If the host is busy, try again. {REMEDY}"))
+        }
+    }
 }
 
-/// Records the program, and replays it.
-pub(super) fn replay() -> anyhow::Result<String> {
-    let directory = tempfile::tempdir().context("cannot create a temporary directory")?;
-    let ((root, boots), log) = (program(directory.path(), ROUNDS)?, directory.path().join("log"));
-    let mut record = lockstep(["record", "--digest-interval", "20", "--log"]);
-    record.arg(&log).args(&root).args(boots);
-    let said = Process::start("recording", record, None)?.succeeds()?;
-    ensure!(said.contains(&format!("round {ROUNDS}.")), "the program has not finished: {said}");
-    let mut replay = lockstep(["replay"]);
-    replay.arg(&log).args(root);
-    let result = Process::start("replay", replay, None)?.succeeds()?;
-    let result = result.lines().next().unwrap_or_default();
-    Ok(format!("forks, faults, signals, vector and generated code: {result}"))
+/// Tries a failover.
+pub(super) fn failover() -> Finding {
+    match take_over() {
+        Ok(detail) => Finding::ok("failover", detail),
+        Err(error) => Finding::failed("failover", format!("{error:#}"), REMEDY),
+    }
 }
 
 /// Lets a backup join the running program and take over.
-pub(super) fn failover() -> anyhow::Result<String> {
+fn take_over() -> anyhow::Result<String> {
     // Only the kill may cause a failover, however busy the host is.
     let mut vm = Vm::new(["alpha", "beta"].map(Host::loopback), words("--timeout 60000 --heartbeat 200"))?;
-    let (root, boots) = program(vm.directory.path(), 0)?;
+    let (root, boots) = program(vm.directory.path(), Backend::current(), 0)?;
     vm.options = [root, words("--digest-interval 20")].concat();
     vm.boots.extend(boots);
     lockstep_hypervisor::process::runtime()?.block_on(async {
