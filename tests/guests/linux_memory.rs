@@ -96,11 +96,9 @@ fn resident_mib(process: &Process) -> u64 {
 /// What the program keeps, and what it writes while it is preempted, lies above the root image.
 #[test]
 fn a_pair_with_16_gib_gives_memory_back_and_survives_joins_snapshots_and_resets() {
-    let directory = tempfile::tempdir().unwrap();
-    let image =
-        support::linux::brought_or_compiled_image(directory.path(), "memory", include_str!("programs/memory.c"));
-    let snapshot = directory.path().join("snapshot").display().to_string();
-    let mut setup = Setup::program(image, words("/program large"));
+    let directory = files();
+    let [image, snapshot] = ["root.img", "snapshot"].map(|name| directory.path().join(name).display().to_string());
+    let mut setup = Setup::program(image, words("/memory large"));
     (setup.memory_mib, setup.relay, setup.options) = (16 << 10, false, words("--digest-interval 100"));
     let mut pair = Pair::new(["alpha", "beta"].map(Host::loopback), &setup);
     // Only a kill may cause a failover, however slow the processor is.

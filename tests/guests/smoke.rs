@@ -1,15 +1,18 @@
 //! Tests the main jobs with little work, so that they also run on an emulated processor (`scripts/test-emulated`): the
-//! demo, and a Linux program that forks, replayed and protected.
+//! demo, a Linux program that forks, replayed and protected, a large guest, and a Compose project.
 
 use std::os::unix::process::CommandExt;
 
 use nix::libc;
 
+use crate::compose::Project;
+use crate::containers::User;
 use crate::linux::image;
 use lockstep::console::client::Client;
 use lockstep::os::task::Runtime;
 use lockstep::testbed::pair::{Host, Vm, hear, words};
 use lockstep::testbed::process::{Process, lockstep};
+use support::registry::Image;
 
 #[test]
 fn the_demo_counts_through_a_failover() {
@@ -102,4 +105,32 @@ fn a_backup_joins_a_program_that_forks_and_takes_over() {
         turns(&mut console).await
     };
     Runtime::single_threaded().unwrap().block_on(story).unwrap();
+}
+
+/// The guest's kernel takes the memory above 3 GiB when it has used up the first 256 MiB.
+#[test]
+fn a_guest_above_3_gib_is_recorded_and_replayed() {
+    let directory = tempfile::tempdir().unwrap();
+    let (image, log) = (image(directory.path()), directory.path().join("log").display().to_string());
+    let run = |arguments: &[&str]| Process::start("host", lockstep(arguments), None)?.succeeds();
+    let script = "b=/bin/busybox; $b dd if=/dev/zero of=/tmp/low bs=1M count=300 2>/dev/null; $b seq 9999 >/tmp/high
+                  $b rm /tmp/low; $b sleep 2; $b tail -n 1 /tmp/high";
+    let machine = ["--memory", "4096", "--root", &image, "--", "/bin/sh", "-c", script];
+    assert_eq!(run(&[&["record", "--log", &log], &machine[..]].concat()).unwrap().trim(), "9999");
+    let result = run(&["replay", "--root", &image, &log]).unwrap();
+    assert!(result.starts_with("equivalent") && !result.contains(" 0 digests"), "{result}");
+}
+
+#[test]
+fn a_compose_project_keeps_its_volume_through_down_and_up() {
+    let project = Project(User::with("busybox:1", &Image::busybox(serde_json::json!({ "Env": ["PATH=/bin"] }))));
+    let (user, all) =
+        (&project.0, "image: 'busybox:1', mem_limit: 272m, command: [sh, -c, 'trap exit TERM; sleep 1d & wait']");
+    let volumes = "volumes: {data: {x-lockstep: {size: 16M}}}";
+    user.write("compose.yaml", format!("name: shop\nservices: {{db: {{{all}, volumes: ['data:/data']}}}}\n{volumes}"));
+    user.gets("compose up -d");
+    user.gets("compose exec db sh -c | echo kept >/data/word");
+    user.gets("compose down");
+    user.gets("compose up -d");
+    assert_eq!(user.gets("compose exec db cat /data/word").0, "kept\n");
 }
