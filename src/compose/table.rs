@@ -196,7 +196,7 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
         supported("log_quorum", "`W/N`, such as `2/3`: storage nodes keep the VM's log; or `none`"),
         supported("timeout", "the silence that makes a host suspect, such as `500ms`"),
         supported("cpu", "the guest's instruction sets, such as `x86-64-v2`"),
-        supported("verify_outputs", "`true`: even an equal backup [verifies outputs](../guide/processors.md#verified-pairs)"),
+        supported("verify_outputs", "`true`: even an equal backup [verifies outputs](processors.md#verified-pairs)"),
         supported("avoid", "services whose hosts it must not share"),
         supported("vm", "services with the same value share a VM"),
         supported("require", "labels that its hosts must have: a mapping, or a list of `KEY=VALUE`"),

@@ -1,4 +1,4 @@
-//! Tests an etcd that demands both client certificates and passwords, set up as `docs/guide/keys.md` says.
+//! Tests an etcd that demands both client certificates and passwords, set up as `docs/advanced/keys.md` says.
 
 use std::fs;
 use std::path::Path;

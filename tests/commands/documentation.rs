@@ -9,6 +9,8 @@ use std::process::Command;
 use crate::guides::FOLLOWED;
 use crate::manual::{Page, files, pages, root, texts};
 
+const CONTENTS: &str = "docs/README.md";
+
 #[track_caller]
 fn assert_none(faults: &[String]) {
     assert!(faults.is_empty(), "\n{}", faults.join("\n"));
@@ -34,15 +36,64 @@ fn links_lead_somewhere() {
             let here = root().join(&page.path);
             match (if file.is_empty() { here } else { here.with_file_name(file) }).canonicalize() {
                 Ok(target) if anchor.is_empty() || anchors(&Page::read(&target)).contains(&anchor.into()) => {
-                    linked.extend((page.path == Path::new("README.md")).then_some(target));
+                    linked.push((page.path.clone(), target));
                 }
                 _ => faults.push(format!("{}: {link}", page.path.display())),
             }
         }
     }
-    let unlisted =
-        files("docs").into_iter().filter(|file| !linked.contains(&root().join(file).canonicalize().unwrap()));
-    faults.extend(unlisted.map(|file| format!("README.md does not list {}", file.display())));
+    // The book has the pages of the table of contents. A picture needs only some page that shows it.
+    for file in files("docs").into_iter().filter(|file| !file.ends_with("book.toml") && !file.ends_with("book.css")) {
+        let (whole, is_page) = (root().join(&file).canonicalize().unwrap(), file.extension() == Some("md".as_ref()));
+        let lister = Path::new(if file == Path::new(CONTENTS) { "README.md" } else { CONTENTS });
+        if !linked.iter().any(|(page, target)| *target == whole && (page == lister || !is_page)) {
+            faults.push(format!("{} does not list {}", lister.display(), file.display()));
+        }
+    }
+    assert_none(&faults);
+}
+
+#[test]
+fn the_book_is_built_without_broken_links() {
+    let built = Command::new(root().join("scripts/book")).output().expect("there is Python");
+    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
+}
+
+fn is_guide(page: &Page) -> bool {
+    page.path.starts_with("docs/guide") || page.path.starts_with("docs/recipes")
+}
+
+/// Guides need only the terms of "How it works", whose last section translates the others. They show whole output.
+#[test]
+fn guides_are_for_newcomers() {
+    const PRIVATE: [&str; 14] = [
+        "agent",
+        "arbiter",
+        "campaign",
+        "checkpoint",
+        "fence",
+        "generation",
+        "guest",
+        "machine log",
+        "operator",
+        "output rule",
+        "quorum",
+        "replica",
+        "safepoint",
+        "storage node",
+    ];
+    let mut faults = Vec::new();
+    for page in pages().into_iter().filter(is_guide) {
+        let prose = page.prose.split("## Other words").next().unwrap_or_default().to_lowercase();
+        let outside_code = String::from_iter(prose.split('`').step_by(2));
+        let is_target = |word: &&str| word.contains(".md");
+        let text = Vec::from_iter(outside_code.split(['(', ')']).filter(|part| !is_target(part))).join(" ");
+        let words = text.replace(|letter: char| !letter.is_alphabetic(), " ");
+        let is_used = |term: &&str| [" ", "s "].iter().any(|end| words.contains(&format!(" {term}{end}")));
+        let shortened = page.steps().into_iter().flat_map(|step| step.shown).filter(|line| line.contains('…'));
+        let found = PRIVATE.into_iter().filter(is_used).map(String::from).chain(shortened);
+        faults.extend(found.map(|fault| format!("{}: {fault}", page.path.display())));
+    }
     assert_none(&faults);
 }
 
@@ -97,7 +148,7 @@ fn quoted_messages_exist() {
         // This also joins the lines of a string.
         code.extend(lines.filter(|line| !line.starts_with("//")).map(|line| line.trim_end_matches('\\')));
     }
-    let page = Page::read("docs/guide/troubleshooting.md");
+    let page = Page::read("docs/reference/messages.md");
     let tables = page.prose.split("| message |").skip(1);
     let rows = tables.flat_map(|table| table.lines().skip(2).take_while(|line| line.starts_with('|')));
     let quoted: Vec<&str> = rows.filter_map(|row| row.split('|').nth(1)).collect();
@@ -165,7 +216,7 @@ fn commands_are_understood() {
     let (mut understood, mut refused) = (0, Vec::new());
     for page in pages() {
         let (steps, place) = (page.steps(), page.path.display());
-        let is_followed = FOLLOWED.iter().any(|guide| page.path == Path::new(&format!("docs/guide/{guide}.md")));
+        let is_followed = is_guide(&page) || FOLLOWED.iter().any(|path| page.path == Path::new(path));
         let arbiter = steps.iter().find_map(|step| step.command.strip_prefix("export LOCKSTEP_ARBITER="));
         // The members of a cluster have this default.
         let arbiter = arbiter.or(Some(lockstep::arbiter::uri::OWN_CLUSTER));

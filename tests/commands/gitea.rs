@@ -1,4 +1,4 @@
-//! Tests Gitea on SQLite, protected as the README protects PostgreSQL. Its image has conda-forge's Gitea and
+//! Follows `docs/recipes/gitea.md`, and lets each host die under pushes. Its image has conda-forge's Gitea and
 //! this host's Git.
 
 use std::fs::{self, File};
@@ -8,10 +8,10 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 use support::computers::Computers;
-use support::readme::HOSTS;
 use support::registry::{Image, Layer, Registry};
 use tempfile::TempDir;
 
+use crate::guides::{HOSTS, Site};
 use crate::visitors::while_host_is_lost;
 
 const START: &str = r"#!/bin/sh -e
@@ -102,9 +102,11 @@ impl User {
 fn no_push_fails_or_is_lost_while_each_host_is_lost_in_turn() {
     let registry = Registry::start();
     registry.push("gitea/gitea:1", &image());
-    let mut computers = Computers::cluster(&["a", "b", "c", "you"], 3);
-    computers.reach_registry("a", &registry);
-    computers.run("a", "lockstep protect git -p 3000:3000 -v data:/data gitea/gitea:1");
+    let mut computers = Computers::cluster(&[&HOSTS[..], &["you"]].concat(), 3);
+    computers.reach_registry("host-a", &registry);
+    let mut site = Site::of(computers);
+    site.follows("recipes/gitea");
+    let computers = site.computers;
     computers.run("you", "setsid --fork lockstep forward git 8080:3000 </dev/null >/mnt/forward.log 2>&1");
     computers.run("you", WAIT_UNTIL_HEALTHY);
     let mut users = ["ann", "bob"].map(|name| (name, User::sign_up(&computers, name)));

@@ -1,22 +1,34 @@
 //! Follows the guides for several computers: runs each command where its prompt says, and compares its output with the
-//! lines below it, in which `…` stands for any text.
+//! lines below it.
 
 mod backups;
+mod output;
+mod tasks;
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
 
 use support::computers::{self, Computers, Layout};
 use support::eventually;
 use support::registry::{Image, Registry};
 
+use self::output::{is_writing, masked};
 use crate::manual::{Page, Step};
 
-/// The pages whose commands these tests run, or those of `moving` and `beside`.
-pub const FOLLOWED: [&str; 8] =
-    ["backups", "beside-docker", "docker", "keys", "pairs", "postgresql", "cluster", "upgrading"];
+/// Besides the guides and the recipes, these tests run the commands of these pages.
+pub const FOLLOWED: [&str; 4] =
+    ["docs/advanced/keys.md", "docs/advanced/pairs.md", "docs/reference/backups.md", "docs/reference/cluster.md"];
 
 /// This machine has the program and the packages already.
 const DONE: [&str; 2] = ["cargo build ", "sudo apt-get "];
 /// A reader repeats these until they show what the page does.
-const REPEATED: [&str; 7] = [
+const REPEATED: [&str; 13] = [
+    "curl",
+    "lockstep compose logs",
+    "lockstep compose ps",
+    "lockstep events",
+    "lockstep snapshots list",
+    "mosquitto_pub",
     "lockstep cluster status",
     "lockstep hosts",
     "lockstep vms",
@@ -26,13 +38,17 @@ const REPEATED: [&str; 7] = [
     "redis-cli",
 ];
 /// These keep running in a terminal of their own.
-const LASTING: [&str; 5] = ["lockstep primary", "lockstep backup", "lockstep forward", "psql", "scripts/count"];
+const LASTING: [&str; 6] = ["lockstep primary", "lockstep backup", "lockstep forward", "psql", "scripts/count", COUNT];
+/// The tutorial's client.
+const COUNT: &str = "redis-cli -h host-c --raw -r";
 const PASSWORD: &str = "secret";
-const HOSTS: [&str; 3] = ["host-a", "host-b", "host-c"];
+pub const HOSTS: [&str; 3] = ["host-a", "host-b", "host-c"];
 
 /// The computers, and a reader's terminals on them.
-struct Site {
-    computers: Computers,
+pub struct Site {
+    pub computers: Computers,
+    /// Where `cd` has led on each computer.
+    directories: HashMap<String, String>,
     /// The `export` commands so far.
     exports: String,
     /// What `cluster init` has printed in the place of `TOKEN`.
@@ -42,8 +58,7 @@ struct Site {
 
 /// A command of a page that was started.
 struct Terminal {
-    command: String,
-    shown: Vec<String>,
+    step: Step,
     running: computers::Terminal,
 }
 
@@ -52,27 +67,24 @@ impl Terminal {
         self.running.output()
     }
 
-    /// Waits for the end. The error has the output, if the command failed or did not print what the page shows.
-    fn ends(self) -> Result<(), String> {
-        let output = self.running.ends()?;
-        if self.shown.iter().all(|shown| output.lines().any(|line| matches(shown, line))) {
-            return Ok(());
+    /// Waits for the end, and returns the output: as an error, unless the exit status is as the page says.
+    fn result(self) -> Result<String, String> {
+        match (self.running.ends(), self.step.fails) {
+            (Ok(output), true) => Err(format!("`{}` does not fail:\n{output}", self.step.command)),
+            // The first line has the command and its status.
+            (Err(error), true) => Ok(error.split_once('\n').expect("two parts").1.into()),
+            (result, false) => result,
         }
-        Err(format!("`{}` does not print {:?}:\n{output}", self.command, self.shown))
     }
-}
 
-/// Whether a line has the words of `shown`.
-pub fn matches(shown: &str, line: &str) -> bool {
-    let [shown, line] =
-        [shown, line].map(|text| format!(" {} ", text.split_whitespace().collect::<Vec<_>>().join(" ")));
-    let mut parts = shown.split('…');
-    let rest = line.strip_prefix(parts.next().unwrap_or_default().trim_end());
-    // The space after one part may be the one before the next.
-    let rest = rest.and_then(|rest| {
-        parts.try_fold(rest, |rest, part| rest.find(part).map(|at| &rest[at + part.trim_end().len()..]))
-    });
-    rest.is_some_and(|rest| rest.trim().is_empty() || shown.ends_with("… "))
+    /// Waits for the end, and checks the output.
+    #[track_caller]
+    fn ends(self) -> String {
+        let step = self.step.clone();
+        let output = self.result().unwrap_or_else(|error| panic!("{error}"));
+        step.has_printed(&output);
+        output
+    }
 }
 
 fn begins_with(command: &str, beginnings: &[&str]) -> bool {
@@ -92,23 +104,34 @@ impl Site {
         Site::of(computers)
     }
 
-    fn of(mut computers: Computers) -> Site {
+    pub fn of(mut computers: Computers) -> Site {
         computers.variables.push(("PGPASSWORD".into(), PASSWORD.into()));
-        Site { computers, exports: String::new(), token: String::new(), lasting: Vec::new() }
+        Site {
+            computers,
+            directories: HashMap::new(),
+            exports: String::new(),
+            token: String::new(),
+            lasting: Vec::new(),
+        }
     }
 
     fn start(&mut self, computer: &str, step: &Step) -> Terminal {
         // Lines at psql's prompt are typed.
         let (typed, shown): (Vec<_>, Vec<_>) = step.shown.iter().cloned().partition(|line| line.contains("=# "));
         let typed: String = typed.iter().map(|line| format!("{}\n", line.replace("postgres=# ", ""))).collect();
-        let command =
-            format!("{}{}", self.exports, step.command.trim_start_matches("sudo ").replace("TOKEN", &self.token));
+        let command = step.command.trim_start_matches("sudo ").replace("TOKEN", &self.token);
+        let command = format!("{}{}{command}", self.enter(computer), self.exports);
         let offline = !step.command.starts_with("scripts/debian-image");
         let running = self.computers.start_typing(computer, &command, &typed, offline);
-        Terminal { command: step.command.clone(), shown, running }
+        Terminal { step: Step { shown, ..step.clone() }, running }
     }
 
-    fn take(&mut self, computer: &str, step: &Step) {
+    /// The beginning of a command that runs where the reader is on that computer.
+    fn enter(&self, computer: &str) -> String {
+        self.directories.get(computer).map(|directory| format!("cd {directory}; ")).unwrap_or_default()
+    }
+
+    pub fn take(&mut self, computer: &str, step: &Step) {
         let command = step.command.as_str();
         println!("{computer}: {command}");
         if begins_with(command, &DONE) {
@@ -116,39 +139,60 @@ impl Site {
             self.exports += &format!("{command}; ");
         } else if command == "reboot -f" {
             self.computers.crash(computer);
-        } else if command == "lockstep cluster init" {
+        } else if let Some((_, directory)) = command.split_once(" && cd ") {
+            self.start(computer, step).ends();
+            self.directories.insert(computer.into(), directory.into());
+        } else if ["lockstep cluster init", "lockstep cluster token"].contains(&command) {
             let mut init = self.start(computer, step);
             let join = init.running.line_with("lockstep cluster join");
             self.token = join.rsplit(' ').next().expect("a token").into();
-            init.ends().unwrap();
+            init.ends();
         } else if command.starts_with("lockstep protect db -p") {
             let mut protect = self.start(computer, step);
             protect.running.line_with("protected by");
             assert!(!protect.output().contains("unprotected"), "its guest starts with a backup: {}", protect.output());
-            protect.ends().unwrap();
+            protect.ends();
         } else if begins_with(command, &LASTING) {
             let terminal = self.start(computer, step);
             self.lasting.push(terminal);
             self.waits_for_clients();
         } else if begins_with(command, &REPEATED) {
-            let mut last = String::new();
-            eventually(command, || {
-                let error = self.start(computer, step).ends().err();
-                error.as_ref().filter(|error| **error != last).inspect(|error| println!("{error}"));
-                last = error.clone().unwrap_or_default();
-                error.is_none().then_some(())
-            });
+            step.has_printed(&self.repeats(computer, step));
         } else {
-            self.start(computer, step).ends().unwrap_or_else(|error| panic!("{error}"));
+            self.start(computer, step).ends();
         }
+    }
+
+    /// Repeats a step until it prints what the page shows. For a page that is being written, and may be out of date, it
+    /// is enough that the output has come to rest.
+    fn repeats(&mut self, computer: &str, step: &Step) -> String {
+        let (mut last, mut since) = (String::new(), Instant::now());
+        eventually(&step.command, || {
+            let result = self.start(computer, step).result();
+            let (Ok(output) | Err(output)) = &result;
+            let missing = step.missing_from(output);
+            if masked(output) != last {
+                missing.inspect(|missing| println!("no `{missing}` yet in:\n{output}"));
+                (last, since) = (masked(output), Instant::now());
+            }
+            let rest = Duration::from_secs(if missing.is_none() { 4 } else { 40 });
+            let is_final =
+                if is_writing() && step.origin.is_some() { since.elapsed() > rest } else { missing.is_none() };
+            if is_writing() {
+                std::thread::sleep(Duration::from_secs(1));
+            }
+            result.ok().filter(|_| is_final)
+        })
     }
 
     /// Waits until the client that was started last has got answers.
     fn waits_for_clients(&mut self) {
         let last = self.lasting.last().expect("a terminal");
-        if last.command.starts_with("psql") {
+        if last.step.command.starts_with("psql") {
             eventually("the session commits", || (beats(last).len() > 2).then_some(()));
-        } else if last.command.starts_with("scripts/count") {
+        } else if last.step.command.starts_with(COUNT) {
+            eventually("the client counts", || (last.output().lines().count() > 2).then_some(()));
+        } else if last.step.command.starts_with("scripts/count") {
             self.runs("redis-cli -h 10.9.0.2 exists count", &["1"]);
         }
     }
@@ -156,27 +200,36 @@ impl Site {
     /// Runs a command that no page has.
     fn runs(&mut self, command: &str, shown: &[&str]) {
         let shown = shown.iter().map(|line| line.to_string()).collect();
-        self.take("you", &Step { computer: String::new(), command: command.into(), shown });
+        self.take("you", &Step { command: command.into(), shown, ..Step::default() });
     }
 
-    fn follows(&mut self, guide: &str) {
-        for step in Page::read(format!("docs/guide/{guide}.md")).steps() {
-            let computers = match step.computer.as_str() {
-                "" => vec!["you"],
-                "both" => vec!["a", "b"],
-                one => vec![one],
-            };
-            if step.command.starts_with("lockstep stop") {
-                // The guide's client must end by itself before its server does.
-                self.lasting("scripts/count").into_iter().for_each(|count| count.ends().unwrap());
+    /// Takes the steps of a page's `console` blocks. A file that it shows is saved where the next command runs.
+    pub fn follows(&mut self, page: &str) {
+        let (page, mut files) = (Page::read(format!("docs/{page}.md")), Vec::new());
+        for block in &page.blocks {
+            files.extend(block.file().map(|name| (name, block.lines.join("\n") + "\n")));
+            for step in block.steps().iter().filter(|_| block.language == "console") {
+                let computers = match step.computer.as_str() {
+                    "" => vec!["you"],
+                    "both" => vec!["a", "b"],
+                    one => vec![one],
+                };
+                for (name, text) in files.drain(..) {
+                    let save = format!("{}cat >{name}", self.enter(computers[0]));
+                    self.computers.start_typing(computers[0], &save, &text, true).ends().unwrap();
+                }
+                if step.command.starts_with("lockstep stop") {
+                    // The guide's client must end by itself before its server does.
+                    self.lasting("scripts/count").map(Terminal::ends);
+                }
+                computers.into_iter().for_each(|computer| self.take(computer, step));
             }
-            computers.into_iter().for_each(|computer| self.take(computer, &step));
         }
     }
 
     /// Takes the terminal in which this command runs.
     fn lasting(&mut self, command: &str) -> Option<Terminal> {
-        let index = self.lasting.iter().position(|terminal| terminal.command.starts_with(command))?;
+        let index = self.lasting.iter().position(|terminal| terminal.step.command.starts_with(command))?;
         Some(self.lasting.remove(index))
     }
 }
@@ -191,18 +244,10 @@ fn beats(session: &Terminal) -> Vec<(usize, u32)> {
 }
 
 #[test]
-fn a_shown_line_matches_by_its_words() {
-    assert!(matches("db  protected  …  b  c  …", "db protected 3 b c 20 µs"));
-    assert!(matches("… protected …", "state protected") && !matches("… protected …", "state unprotected"));
-    assert!(matches("agent 0.4.0+…", "agent 0.4.0+5c1e") && !matches("agent 0.4.0+…", "agent 0.4.0"));
-    assert!(!matches("PONG", "PONG PONG") && !matches("db … b c …", "db protected c b"));
-}
-
-#[test]
 fn keys_are_made_and_replaced() {
     let mut site = Site::up();
     site.runs("packaging/install", &[]);
-    site.follows("keys");
+    site.follows("advanced/keys");
     site.runs("ssh root@a cat /etc/lockstep/keys.pem >a.pem && openssl verify -CAfile new.crt a.pem", &["a.pem: OK"]);
     // Its own certificate, and one authority.
     site.runs("grep -c 'BEGIN CERTIFICATE' a.pem", &["2"]);
@@ -212,13 +257,13 @@ fn keys_are_made_and_replaced() {
 #[ignore = "downloads Debian's packages: scripts/campaign guides"]
 fn a_pair_is_started_by_hand() {
     let mut site = Site::up();
-    site.follows("pairs");
+    site.follows("advanced/pairs");
     while let Some(backup) = site.lasting("lockstep backup") {
-        backup.ends().unwrap();
+        backup.ends();
     }
 }
 
-/// Follows the PostgreSQL guide, and returns its session too.
+/// Follows the PostgreSQL recipe, and returns its session too.
 fn with_postgresql(models: &[u8]) -> (Site, Terminal) {
     let registry = Registry::start();
     registry.push("postgres:17", &Image::postgres());
@@ -229,7 +274,7 @@ fn with_postgresql(models: &[u8]) -> (Site, Terminal) {
     for host in HOSTS.iter().filter(|_| std::env::var_os("LOCKSTEP_PICTURE").is_some()) {
         site.computers.run(host, "echo 'http = \"7780\"' >/etc/lockstep/agent.toml");
     }
-    site.follows("postgresql");
+    site.follows("recipes/postgresql");
     let session = site.lasting("psql").expect("the guide opens a session");
     (site, session)
 }
@@ -251,7 +296,7 @@ fn the_readme_leads_with_the_commands_of_the_guide() {
         let steps = Page::read(page).steps().into_iter().filter(|step| HOSTS.contains(&step.computer.as_str()));
         steps.take(4).map(|step| (step.computer, step.command.replace('…', PASSWORD))).collect()
     };
-    assert_eq!(on_hosts("README.md"), on_hosts("docs/guide/postgresql.md"));
+    assert_eq!(on_hosts("README.md"), on_hosts("docs/recipes/postgresql.md"));
 }
 
 #[test]
@@ -300,8 +345,8 @@ fn survives_kills(models: &[u8], others: &[&str]) -> Site {
 fn a_cluster_is_operated_and_upgraded() {
     let (mut site, session) = with_postgresql(&[]);
     commits(&session);
-    site.follows("cluster");
-    site.follows("upgrading");
+    site.follows("reference/cluster");
+    site.follows("guide/upgrading");
 }
 
 #[test]
@@ -313,8 +358,8 @@ fn a_database_is_restored_on_a_new_cluster() {
     computers.reach_registry("host-new", &registry);
     let mut site = Site::of(computers);
     // What the guide begins with, on one host.
-    let step = |command: &str| Step { computer: String::new(), command: command.into(), shown: Vec::new() };
-    let guide = backups::steps().1;
+    let step = |command: &str| Step { command: command.into(), ..Step::default() };
+    let guide = Page::read("docs/reference/backups.md").steps();
     site.take("host-a", &step("lockstep cluster init"));
     site.take("host-a", guide.iter().find(|step| step.command.starts_with("lockstep protect")).expect("a VM"));
     site.runs("lockstep cluster login host-a TOKEN", &[]);

@@ -106,7 +106,7 @@ fn applications_are_as_described() {
     assert_eq!(code, 2);
 }
 
-/// The example in `docs/guide/writing-a-guest.md` runs.
+/// The example in `docs/advanced/writing-a-guest.md` runs.
 #[test]
 fn the_guides_example_runs() {
     let image = std::fs::read(Path::new(env!("LOCKSTEP_HELLO_ELF"))).expect("built with this test");

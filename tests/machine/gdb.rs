@@ -1,4 +1,4 @@
-//! Tests `lockstep debug` and `lockstep replay --gdb` with the real gdb: the example in docs/guide/debugging.md, and the
+//! Tests `lockstep debug` and `lockstep replay --gdb` with the real gdb: the example in docs/advanced/debugging.md, and the
 //! way back through long runs and preemptions.
 
 mod command;
@@ -96,7 +96,7 @@ fn block<'a>(page: &'a str, heading: &str, language: &str) -> &'a str {
 #[test]
 fn the_example_of_the_guide_is_debugged_forwards_and_backwards() {
     let page =
-        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/guide/debugging.md")).expect("the page");
+        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/advanced/debugging.md")).expect("the page");
     let recorded = Recorded::new(block(&page, "## gdb", "c"), "-pie", 139);
     let said = recorded.debug(&[], block(&page, "## gdb", "console"));
     assert!(said.contains("sum[1] died of SIGSEGV"), "{said}");

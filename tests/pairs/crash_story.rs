@@ -1,4 +1,4 @@
-//! Follows "From a crash to its cause" in docs/guide/debugging.md: runs its commands, and compares their output with the
+//! Follows "From a crash to its cause" in docs/advanced/debugging.md: runs its commands, and compares their output with the
 //! lines below them, in which `…` stands for any text.
 
 use std::io::{Read, Write};
@@ -120,7 +120,7 @@ impl Reader<'_> {
 
 #[test]
 fn a_watchpoint_leads_from_a_crash_to_a_request_before_the_failover() {
-    let page = include_str!("../../docs/guide/debugging.md");
+    let page = include_str!("../../docs/advanced/debugging.md");
     let section = page.split("\n## ").find(|section| section.starts_with("From a crash")).expect("the story");
     let blocks: Vec<&str> = section.split("```").skip(1).step_by(2).map(|it| it.split_once('\n').unwrap().1).collect();
     let [source, before, after, debugging] = blocks[..] else { panic!("the story has four blocks") };

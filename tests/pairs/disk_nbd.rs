@@ -1,5 +1,5 @@
 //! Tests that a guest on a disk of an NBD server survives the loss of its hosts, and that of the server for a while.
-//! The example in `docs/guide/disks.md` runs.
+//! The example in `docs/reference/disks.md` runs.
 
 use std::net::TcpStream;
 use std::path::Path;
@@ -116,7 +116,7 @@ fn a_primary_that_slept_changes_nothing_on_qemu_nbd() {
 
 #[test]
 fn the_example_in_the_documentation_runs() {
-    let document = include_str!("../../docs/guide/disks.md");
+    let document = include_str!("../../docs/reference/disks.md");
     let example = document.split("```").find(|block| block.contains("nbdkit file")).expect("an example");
     let port = free_port();
     let script = example

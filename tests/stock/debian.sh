@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2154,SC2016 # common.sh sets the variables, and the guest expands its commands
-# Debian boots from a volume, as in docs/guide/systems.md. One ssh session writes to its disk through all kills, and a
+# Debian boots from a volume, as in docs/advanced/systems.md. One ssh session writes to its disk through all kills, and a
 # WireGuard tunnel lives through one.
 # shellcheck source=/dev/null
 source "${0%/*}/common.sh"

@@ -6,7 +6,7 @@ use lockstep::testbed::process::{lockstep, program};
 
 #[test]
 fn the_first_steps_work() {
-    let output = commands_work("first-steps", "# First steps");
+    let output = commands_work("first-steps", "# Record and replay");
     let lines: Vec<&str> = output.lines().map(str::trim).collect();
     assert!(lines.contains(&"7919"), "the 1000th prime: {output}");
     assert!(lines.iter().any(|line| line.starts_with("equivalent, ")), "the replay's verdict: {output}");
@@ -27,7 +27,7 @@ fn the_commands_for_logs_work() {
 /// Runs the first `bash` block after a heading of a guide, and returns its standard output.
 #[track_caller]
 fn commands_work(guide: &str, heading: &str) -> String {
-    let path = format!("{}/docs/guide/{guide}.md", env!("CARGO_MANIFEST_DIR"));
+    let path = format!("{}/docs/advanced/{guide}.md", env!("CARGO_MANIFEST_DIR"));
     let document = std::fs::read_to_string(path).expect("a document");
     let (_, section) = document.split_once(heading).expect("the heading");
     let (_, rest) = section.split_once("```bash\n").expect("commands");

@@ -166,7 +166,8 @@ fn sized(hosts: usize, arbiters: usize, has_log: bool) -> Observation {
 
 #[test]
 fn each_size_of_cluster_survives_what_the_manual_says() {
-    let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/guide/cluster.md")).unwrap();
+    let manual =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/cluster.md")).unwrap();
     for (machines, hosts) in [
         ("one host", 1),
         ("two hosts", 2),

@@ -5,7 +5,7 @@
 //! generation gets the image if it is not stopped.
 //!
 //! This is a stateright model of the real code, with the simulated directory in `versioned_file.rs`. The time
-//! between the check and the change is not part of the model: see `docs/guide/disks.md`.
+//! between the check and the change is not part of the model: see `docs/reference/disks.md`.
 #![allow(clippy::disallowed_methods, reason = "tests use the host's clock")]
 
 #[path = "../../arbiter/tests/interleavings/versioned_file.rs"]

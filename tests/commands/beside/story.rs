@@ -11,7 +11,7 @@ use support::computers::{Computers, Layout};
 use support::eventually;
 use support::registry::{Image, Layer};
 
-use crate::guides::matches;
+use crate::guides::Site;
 use crate::manual::{Page, Step};
 
 /// Each request adds a row, and gets the number of rows.
@@ -19,7 +19,7 @@ const DOCKERFILE: &str = r#"FROM postgres:17
 ENV PGHOST=db PGUSER=postgres
 COPY order /site/cgi-bin/
 ENTRYPOINT []
-CMD ["httpd", "-f", "-h", "/site"]
+CMD ["sh", "-c", "trap exit INT; httpd -f -h /site & wait"]
 "#;
 const ORDER: &str = "#!/bin/sh
 rows=$(psql -qAt -c 'insert into orders default values' -c 'select count(*) from orders')
@@ -61,11 +61,7 @@ fn an_application_and_then_its_proxy_are_protected_while_a_file_server_stays() {
     let page = Page::read("docs/guide/beside-docker.md");
     let computers = Computers::cluster_in(Layout::Lan, &["host-a", "host-b", "host-c", "you"], 3);
     let run = |command: &str| computers.run("host-a", &format!("cd ~/home; {command}"));
-    let is_shown = |step: &Step, printed: &str| {
-        println!("{printed}");
-        step.shown.iter().all(|shown| printed.lines().any(|line| matches(shown, line)))
-    };
-    let follow = |step: &Step| assert!(is_shown(step, &run(&step.command)), "`{}` prints something else", step.command);
+    let follow = |step: &Step| step.has_printed(&run(&step.command));
     let files = Vec::from_iter(page.blocks.iter().filter(|it| it.language == "yaml").map(|it| it.lines.join("\n")));
     let [check, move_in, list, move_proxy, status, by_hand @ ..] = &page.steps()[..] else {
         panic!("the guide has other steps")
@@ -140,7 +136,6 @@ fn an_application_and_then_its_proxy_are_protected_while_a_file_server_stays() {
     run("lockstep place home-proxy --primary host-a");
     computers.prints("host-a", "lockstep cluster status --check", "");
     orders_during(&mut browser, &|| computers.crash("host-a"));
-    eventually("the status names the file server", || {
-        is_shown(status, &computers.run("host-b", &status.command)).then_some(())
-    });
+    computers.prints("host-b", &status.command, "home-films-1");
+    Site::of(computers).take("host-b", status);
 }

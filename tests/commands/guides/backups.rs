@@ -18,13 +18,6 @@ echo "$*" >>/mnt/restic.log
 case "$*" in *--stdin*) ! ln -s "$(hostname)" /mnt/shared/stalled || exec sleep 900 ;; esac
 exec /usr/bin/restic "$@""#;
 
-/// The guide's steps for a project, and those for one volume.
-pub(super) fn steps() -> (Vec<Step>, Vec<Step>) {
-    let mut steps = Page::read(GUIDE).steps();
-    let by_hand = steps.split_off(steps.iter().position(|it| it.command.starts_with("lockstep exec")).expect("a sync"));
-    (steps, by_hand)
-}
-
 fn write(computers: &Computers, computer: &str, path: &str, text: &str) {
     computers.start_typing(computer, &format!("install -D /dev/stdin {path}"), text, true).ends().unwrap();
 }
@@ -86,7 +79,8 @@ fn a_project_survives_a_dead_host_a_bad_update_and_the_loss_of_all_hosts() {
     let receiver = Receiver::beside(&computers);
     computers.run("you", &format!("lockstep cluster notify {} --interval 3s", receiver.url()));
     HOSTS.iter().for_each(|host| write(&computers, host, "/root/bin/restic", STALLING_RESTIC));
-    let (mut site, mut steps) = (Site::of(computers), steps().0.into_iter());
+    let (mut site, mut steps) = (Site::of(computers), Page::read(GUIDE).steps().into_iter());
+    let mut updates = Page::read("docs/guide/updates.md").steps().into_iter();
 
     // The project runs before it gets its schedule, which boots nothing.
     let file = Page::read(GUIDE).blocks.remove(0).lines.join("\n");
@@ -118,13 +112,14 @@ fn a_project_survives_a_dead_host_a_bad_update_and_the_loss_of_all_hosts() {
     assert_eq!(ask(&site, "select pg_postmaster_start_time()"), started);
 
     site.runs("lockstep cluster status", &["The cluster survives the loss of any one host."]);
-    follow(&mut site, &mut steps, "VERSION=2");
+    follow(&mut site, &mut updates, "compose up");
     eventually("the update drops the table", || {
         ask(&site, "select to_regclass($$orders$$)").trim().is_empty().then_some(())
     });
-    follow(&mut site, &mut steps, "compose rollback");
+    follow(&mut site, &mut updates, "compose rollback");
     takes_orders(&site);
     assert_eq!(ask(&site, &late), late_orders);
+    updates.for_each(|step| site.take(&step.computer, &step));
     // One backup is left: its files and its manifest.
     assert_eq!(site.computers.run("nas", "ls /srv/backups/snapshots").lines().count(), 2);
     site.runs(&format!("lockstep compose config >/mnt/config.log; ! grep -l {SECRETS} /mnt/*.log"), &[]);

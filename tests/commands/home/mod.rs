@@ -1,4 +1,4 @@
-//! Follows `docs/guide/lan.md` on one switch, with networkd on the hosts. The computer `you` is the DHCP server, a Thread
+//! Follows `docs/recipes/home-assistant.md` on one switch, with networkd on the hosts. The computer `you` is the DHCP server, a Thread
 //! border router, the clients, and a device to which the broker connects.
 
 use std::net::UdpSocket;
@@ -35,16 +35,16 @@ int main(void) {
 struct Home(Computers);
 
 impl Home {
-    /// A cluster, with the guide's file on `you`.
+    /// A cluster, with the recipe's file on `you`.
     fn new(registry: &Registry) -> Self {
         // The C library loads it when a bridge's thread ends.
         let unwinder = Layer::default().of_host("/lib/x86_64-linux-gnu/libgcc_s.so.1".as_ref());
         registry.push("eclipse-mosquitto:latest", &Image::mosquitto().with(unwinder.gzip()));
         let mut home = Home(Computers::cluster_in(Layout::Lan, &["a", "b", "c", "you"], 3));
         home.0.reach_registry("you", registry);
-        let mut blocks = Page::read("docs/guide/lan.md").blocks.into_iter();
-        let file = blocks.find(|block| block.lines[0] == "name: home").unwrap().lines.join("\n");
-        home.write("compose.yaml", &file.replace("192.168.1.", "10.0.0."));
+        let mut blocks = Page::read("docs/recipes/home-assistant.md").blocks.into_iter();
+        let file = blocks.find(|block| block.file() == Some("compose.yaml")).unwrap().lines.join("\n");
+        home.write("compose.yaml", &file);
         home.write("mosquitto.conf", &[BROKER, BRIDGE].concat());
         home.write("device.conf", &BROKER.replace("1883", "1884"));
         home.start("device", "mosquitto -c device.conf");

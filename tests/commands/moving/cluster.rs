@@ -5,14 +5,13 @@ use std::fs;
 use support::computers::Computers;
 use support::registry::Image;
 
-use crate::guides::matches;
 use crate::manual::{Page, Step};
 
 /// Each connection adds a row, and gets the number of rows and their sum.
 const DOCKERFILE: &str = r#"FROM postgres:17
 ENV PGHOST=db PGUSER=postgres
 ENTRYPOINT []
-CMD ["nc", "-ll", "-p", "80", "-e", "psql", "-qAt", "-c", "insert into orders select max(id) + 1 from orders", "-c", "select count(*), sum(id) from orders"]
+CMD trap exit INT; nc -ll -p 80 -e psql -qAt -c "insert into orders select max(id) + 1 from orders" -c "select count(*), sum(id) from orders" & wait
 "#;
 const FIRST_ROWS: u64 = 10_000;
 
@@ -21,13 +20,7 @@ fn postgresql_and_a_built_image_move_to_three_hosts_survive_a_loss_and_return() 
     let (page, computers) =
         (Page::read("docs/guide/docker.md"), Computers::cluster(&["host-a", "host-b", "host-c"], 3));
     let run = |command: &str| computers.run("host-a", &format!("cd ~/shop; {command}"));
-    let follow = |step: &Step| {
-        let printed = run(&step.command);
-        println!("{printed}");
-        for shown in &step.shown {
-            assert!(printed.lines().any(|line| matches(shown, line)), "`{}` does not print `{shown}`", step.command);
-        }
-    };
+    let follow = |step: &Step| step.has_printed(&run(&step.command));
     let mut rows = FIRST_ROWS;
     let mut order = || {
         rows += 1;
@@ -49,8 +42,8 @@ fn postgresql_and_a_built_image_move_to_three_hosts_survive_a_loss_and_return() 
     ));
     order();
 
-    let [move_in, move_out, start] = &page.steps()[..] else { panic!("the guide has other steps") };
-    follow(move_in);
+    let [check, move_in, list, move_out, start] = &page.steps()[..] else { panic!("the guide has other steps") };
+    [check, move_in, list].into_iter().for_each(follow);
     order();
     run("lockstep place shop-db --primary host-b");
     computers.prints("host-a", "lockstep cluster status --check", "");

@@ -1,4 +1,4 @@
-//! Tests the project of `docs/guide/compose.md`: WordPress on Apache, with MariaDB and Redis, in the README's cluster.
+//! Tests the project of `docs/recipes/wordpress.md`: WordPress on Apache, with MariaDB and Redis, in the README's cluster.
 //! Its images are made of Debian's packages and the files beside this one.
 
 use std::fs;
@@ -12,7 +12,7 @@ use support::{eventually, scratch};
 
 use crate::visitors::{Visitor, listens, while_host_is_lost};
 
-const GUIDE: &str = include_str!("../../../docs/guide/compose.md");
+const RECIPE: &str = include_str!("../../../docs/recipes/wordpress.md");
 
 fn push_images(registry: &Registry) {
     let layers = scratch().join(digest(include_bytes!("layers")).replace("sha256:", "wordpress-"));
@@ -53,7 +53,7 @@ fn no_request_fails_while_each_host_is_lost_in_turn() {
     push_images(&registry);
     let mut computers = Computers::cluster(&["a", "b", "c", "you"], 3);
     computers.reach_registry("you", &registry);
-    let project = GUIDE.split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
+    let project = RECIPE.split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
     computers.start_typing("you", "cat >compose.yaml; echo PASSWORD=secret >.env", project, true).ends().unwrap();
     computers.run("you", "lockstep compose up -d");
     computers.run("you", "setsid --fork lockstep forward blog-web 8080:80 </dev/null >/mnt/forward.log 2>&1");
