@@ -79,7 +79,8 @@ fn a_project_survives_a_dead_host_a_bad_update_and_the_loss_of_all_hosts() {
     let receiver = Receiver::beside(&computers);
     computers.run("you", &format!("lockstep cluster notify {} --interval 3s", receiver.url()));
     HOSTS.iter().for_each(|host| write(&computers, host, "/root/bin/restic", STALLING_RESTIC));
-    let (mut site, mut steps) = (Site::of(computers), Page::read(GUIDE).steps().into_iter());
+    let mut site = Site::of(computers);
+    let mut steps = Page::read(GUIDE).steps().into_iter().filter(|step| !step.computer.is_empty());
     let mut updates = Page::read("docs/guide/updates.md").steps().into_iter();
 
     // The project runs before it gets its schedule, which boots nothing.

@@ -23,6 +23,8 @@ const PASSING: [&str; 10] = [
     ", unprotected;",
     "waiting for ",
 ];
+/// A line has these endings only if a guest or Docker has answered in time.
+const ENDINGS: [&str; 2] = [" (last output: ", ", and uses "];
 
 pub fn is_writing() -> bool {
     std::env::var_os("LOCKSTEP_WRITE_DOCS").is_some()
@@ -41,11 +43,12 @@ pub fn matches(shown: &str, line: &str) -> bool {
     rest.is_some_and(|rest| rest.trim().is_empty() || shown.ends_with("… "))
 }
 
-/// A line without what varies between runs: which host it names, how much of a crash it quotes, and words with digits,
-/// such as times, sizes and IDs.
+/// A line without what varies between runs: its ending, which host it names, and words with digits, such as times, sizes
+/// and IDs.
 pub fn masked(line: &str) -> String {
+    let end = ENDINGS.iter().find_map(|ending| line.find(ending)).unwrap_or(line.len());
     let mut words: Vec<String> = Vec::new();
-    for word in line.split(" (last output: ").next().unwrap_or_default().split_whitespace() {
+    for word in line[..end].split_whitespace() {
         let follows_number = words.last().is_some_and(|last| last == "#");
         // A random ID may happen to have no digit.
         let is_id = word.contains(".old") || (word.len() >= 8 && word.chars().all(|letter| letter.is_ascii_hexdigit()));
