@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use super::progress::Stall;
 use super::survival::Harm;
-use crate::local_system::report::{DiskFault, Service};
+use crate::local_system::report::{DiskFault, FailedTrial, Service};
 use crate::operations::volumes::histories::Dispute;
 
 /// How severe a problem is.
@@ -182,6 +182,9 @@ pub enum Problem {
         #[serde(flatten)]
         symptom: Symptom,
     },
+    /// A back end of the machine has failed the trial of replay.
+    #[doc(hidden)]
+    TrialFailed(FailedTrial),
 }
 
 impl Finding {
@@ -191,6 +194,8 @@ impl Finding {
         match self.problem {
             OldDisk(ref dispute) if dispute.stops_volume() => Severity::Outage,
             OldDisk(_) => Severity::Risk,
+            TrialFailed(ref failure) if failure.falls_back => Severity::Notice,
+            TrialFailed(_) => Severity::Risk,
             LinkDown { ref unreachable, .. } if unreachable.is_empty() => Severity::Risk,
             LinkDown { .. } | LinkImpaired { .. } | RunsInDockerToo { .. } => Severity::Outage,
             NoRecords { .. }
@@ -286,17 +291,34 @@ fn name_of(service: Service) -> &'static str {
     }
 }
 
+/// What to do without the arbiters' majority, while these members do not answer.
+pub(super) fn way_to_majority(silent: &[String]) -> String {
+    format!(
+        "Start {}. If their addresses have changed: lockstep cluster readdress. If a majority of the hosts is gone for \
+         good, run `lockstep cluster recover` on one that is left",
+        silent.join(", ")
+    )
+}
+
+/// What is wrong with a disk, without the remedy.
+pub(super) fn sick_disk(path: Option<&str>, fault: &DiskFault) -> String {
+    let place = path.map(|path| format!(" ({path})")).unwrap_or_default();
+    match fault {
+        DiskFault::Full => format!("its disk is full{place}"),
+        DiskFault::Hung { seconds: None } => format!("its disk is hung{place}"),
+        DiskFault::Hung { seconds: Some(seconds) } => {
+            format!("its disk is hung{place}: a write has waited for {seconds} s")
+        }
+        DiskFault::Failing { error } => format!("its disk is failing{place}: {error}"),
+    }
+}
+
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         use Problem::*;
         match self {
             NoRecords { error, silent } if silent.is_empty() => f.write_str(error),
-            NoRecords { error, silent } => write!(
-                f,
-                "{error}. Start {}. If their addresses have changed: lockstep cluster readdress. If a majority of the \
-                 hosts is gone for good, run `lockstep cluster recover` on one that is left",
-                silent.join(", ")
-            ),
+            NoRecords { error, silent } => write!(f, "{error}. {}", way_to_majority(silent)),
             LossNotSurvived { machines, harm } => write!(f, "if {} is lost now, {harm}", machines.join(" or ")),
             NotificationsFail { waiting, error } => write!(
                 f,
@@ -314,18 +336,12 @@ impl fmt::Display for Problem {
                 write!(f, "it does not answer. If it is gone for good: lockstep cluster remove {member}")
             }
             SickDisk { path, fault } => {
-                let place = path.as_ref().map(|path| format!(" ({path})")).unwrap_or_default();
-                match fault {
-                    DiskFault::Full => write!(f, "its disk is full{place}: make room on it"),
-                    DiskFault::Hung { seconds } => {
-                        let wait =
-                            seconds.map(|seconds| format!(": a write has waited for {seconds} s")).unwrap_or_default();
-                        write!(f, "its disk is hung{place}{wait}. See its kernel's log (dmesg)")
-                    }
-                    DiskFault::Failing { error } => {
-                        write!(f, "its disk is failing{place}: {error}. Repair or replace it, and reboot")
-                    }
-                }
+                let remedy = match fault {
+                    DiskFault::Full => ": make room on it",
+                    DiskFault::Hung { .. } => ". See its kernel's log (dmesg)",
+                    DiskFault::Failing { .. } => ". Repair or replace it, and reboot",
+                };
+                write!(f, "{}{remedy}", sick_disk(path.as_deref(), fault))
             }
             NoInodes { path } => write!(f, "its disk has no inodes left ({path}): delete files on it (df -i)"),
             Slow { peer, symptom } => {
@@ -398,6 +414,7 @@ impl fmt::Display for Problem {
                  install this release here and reboot"
             ),
             OldDisk(dispute) => dispute.fmt(f),
+            TrialFailed(failure) => failure.fmt(f),
             NoRoom => f.write_str("writes fail, because the disks of all its copies are full"),
             FewCopies { volume, copies, wanted } => {
                 write!(f, "its volume `{volume}` has {copies} of {wanted} copies (lockstep volume status {volume})")
