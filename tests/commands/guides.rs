@@ -5,7 +5,7 @@ mod backups;
 mod output;
 mod tasks;
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use support::computers::{self, Computers, Layout};
@@ -48,7 +48,7 @@ pub const HOSTS: [&str; 3] = ["host-a", "host-b", "host-c"];
 pub struct Site {
     pub computers: Computers,
     /// Where `cd` has led on each computer.
-    directories: HashMap<String, String>,
+    directories: BTreeMap<String, String>,
     /// The `export` commands so far.
     exports: String,
     /// What `cluster init` has printed in the place of `TOKEN`.
@@ -108,7 +108,7 @@ impl Site {
         computers.variables.push(("PGPASSWORD".into(), PASSWORD.into()));
         Site {
             computers,
-            directories: HashMap::new(),
+            directories: BTreeMap::new(),
             exports: String::new(),
             token: String::new(),
             lasting: Vec::new(),
