@@ -11,10 +11,11 @@ const UNITS: [&str; 20] = [
     "GiB", "TiB", "byte", "bytes",
 ];
 /// Lines with one of these report progress. Whether a run prints them depends on its timing, and on where VMs are.
-const PASSING: [&str; 10] = [
+const PASSING: [&str; 11] = [
     " Container ",
     ": starts on ",
     ": waits ",
+    "a host has opened ",
     "away from ",
     "is being ",
     "no host runs it",
