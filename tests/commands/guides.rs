@@ -361,7 +361,8 @@ fn a_database_is_restored_on_a_new_cluster() {
     let step = |command: &str| Step { command: command.into(), ..Step::default() };
     let guide = Page::read("docs/reference/backups.md").steps();
     site.take("host-a", &step("lockstep cluster init"));
-    site.take("host-a", guide.iter().find(|step| step.command.starts_with("lockstep protect")).expect("a VM"));
+    let protect = guide.iter().find(|step| step.command.starts_with("lockstep protect")).expect("a VM");
+    site.take("host-a", &step(&protect.command));
     site.runs("lockstep cluster login host-a TOKEN", &[]);
     site.runs("pg_isready -h host-a", &[]);
     let fill = "create table beats as select generate_series(1, 1000) n";
