@@ -3,6 +3,7 @@
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
+use std::sync::OnceLock;
 
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
@@ -26,12 +27,12 @@ impl Process {
     /// This process, with its random number.
     pub fn this(number: u64) -> Self {
         let pid = std::process::id();
-        Process { number: format!("{number:016x}"), pid, started: started(pid).unwrap_or(0), place: place() }
+        Process { number: format!("{number:016x}"), pid, started: started(pid).unwrap_or(0), place: place().into() }
     }
 
     /// The process with this process ID on this host. Its random number stays empty.
     pub fn of(pid: u32) -> Self {
-        Process { number: String::new(), pid, started: started(pid).unwrap_or(0), place: place() }
+        Process { number: String::new(), pid, started: started(pid).unwrap_or(0), place: place().into() }
     }
 
     /// Whether the process has certainly ended: it ran on this host, and does not now.
@@ -71,13 +72,15 @@ impl Process {
     }
 }
 
-fn place() -> String {
-    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
-    let namespace = std::fs::read_link("/proc/self/ns/pid");
-    match (boot, namespace) {
-        (Ok(boot), Ok(namespace)) => format!("{} {}", boot.trim(), namespace.display()),
-        _ => String::new(),
-    }
+fn place() -> &'static str {
+    // It never changes, and agents ask several times a second for each replica. A failure may pass.
+    static PLACE: OnceLock<String> = OnceLock::new();
+    let read = || {
+        let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+        let namespace = std::fs::read_link("/proc/self/ns/pid").ok()?;
+        Some(PLACE.get_or_init(|| format!("{} {}", boot.trim(), namespace.display())))
+    };
+    PLACE.get().or_else(read).map_or("", String::as_str)
 }
 
 /// A field of `/proc/PID/stat`, by its number in proc(5). `is_dead`: only that of a zombie, or else of a live process.

@@ -88,6 +88,11 @@ impl Gathered {
         self.gathering == Gathering::Always || self.count > 0 && !self.is_urgent()
     }
 
+    /// Whether outputs come one at a time, and do not gather.
+    pub fn are_lone(&self) -> bool {
+        self.gathering != Gathering::Always && self.frequent_for == 0
+    }
+
     /// They are on their way.
     pub fn leave(&mut self) {
         self.times = None;
@@ -117,12 +122,12 @@ mod tests {
         let mut now = Instant::now();
         let mut gathered = frequent(now);
         for _ in 0..LONE_BATCHES {
-            assert!(!gathered.is_urgent());
+            assert!(!gathered.is_urgent() && !gathered.are_lone());
             gathered.leave();
             now += SILENCE;
             gathered.add(Some(now));
         }
-        assert!(gathered.is_urgent() && !gathered.goes_on(now));
+        assert!(gathered.is_urgent() && gathered.are_lone() && !gathered.goes_on(now));
     }
 
     #[test]

@@ -232,6 +232,11 @@ impl Outgoing {
         self.state().gathered.delays_outputs()
     }
 
+    /// Whether each of the recent outputs has left by itself, and the next one will.
+    pub(super) fn sends_outputs_alone(&self) -> bool {
+        self.state().gathered.are_lone()
+    }
+
     /// What was logged here so far, by kind.
     pub fn totals(&self) -> Totals {
         self.state().totals

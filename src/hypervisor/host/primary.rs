@@ -198,7 +198,7 @@ impl<'a> Driver<'a> {
             host_log.append(machine_log::Batch { first, count, bytes: log.clone() }, is_awaited);
         }
         self.feed(Input::Appended { entries: count, log: log.clone(), is_awaited })?;
-        self.role.horizon_timer.postpone();
+        self.role.horizon_timer.postpone(is_awaited && self.role.recording.outgoing.sends_outputs_alone());
         self.pace();
         // The message has been sent, so this is the only reference to the buffer, and it can be reused without copying.
         if let Some(copy) = &mut self.host.log_copy {

@@ -51,10 +51,16 @@ impl HorizonTimer {
     }
 
     /// The backup has just got entries, and may run up to the last one. So no horizon is due now.
-    pub fn postpone(&mut self) {
+    ///
+    /// After a lone answer, the client's next request usually brings the next entries. So the timer gets more time,
+    /// and is moved less often.
+    pub fn postpone(&mut self, was_lone_answer: bool) {
         self.sent_at = Instant::now();
+        let (now_ns, period_ns) = (boot_clock_ns(), HORIZON_EVERY_NS * if was_lone_answer { 2 } else { 1 });
         // Not for each of many frames.
-        self.due_ns.take_if(|due_ns| *due_ns < boot_clock_ns() + HORIZON_EVERY_NS / 3);
+        if self.due_ns.is_none_or(|due_ns| due_ns < now_ns + period_ns / 3) {
+            self.due_ns = was_lone_answer.then_some(now_ns + period_ns);
+        }
     }
 
     /// Notes whether the guest has passed the last horizon. Returns whether it is starved.
