@@ -20,6 +20,7 @@ use lockstep_hypervisor::process::GRACE;
 use lockstep_store::catalogue::Known;
 
 use self::in_docker::InDocker;
+use super::conditions::lasts;
 use super::data_choice::DataChoice;
 use super::engines::selection::Selection;
 use super::images::Images;
@@ -383,14 +384,16 @@ impl<'a> Plan<'a> {
     /// After that, waits until the services run, and are healthy if they have a health check. Others may have done their
     /// jobs.
     pub async fn await_ready(&self, stack: &Stack<'_>, patience: Option<Duration>) -> anyhow::Result<()> {
-        let all = together(self.services.iter().filter(|it| self.wanted.contains(&it.service.name)).map(|settings| {
-            stack.await_condition(
-                &settings.vm,
-                &settings.service.name,
-                if settings.has_health_check { Condition::Healthy } else { Condition::Started },
-            )
+        let wanted = self.services.iter().filter(|it| self.wanted.contains(&it.service.name));
+        let all = together(wanted.map(|settings| async move {
+            let meets = |condition| stack.await_condition(&settings.vm, &settings.service.name, condition);
+            match settings.has_health_check {
+                true => meets(Condition::Healthy).await,
+                false => lasts(|| meets(Condition::Started)).await,
+            }
         }));
-        let in_docker = together(self.in_docker.services.iter().map(|service| stack.await_containers(service, None)));
+        let in_docker = self.in_docker.services.iter();
+        let in_docker = together(in_docker.map(|service| lasts(move || stack.await_containers(service, None))));
         let all = async { tokio::try_join!(all, in_docker).map(drop) };
         // As in Docker, 0 is no limit.
         let (began, patience) =
