@@ -6,7 +6,7 @@
 //!
 //! Each message costs a node a flush. So only the nodes that formed the last write quorum get new entries at once. The
 //! others are *spares*: they get them after a pause, or when the quorum is late, and take the place of a node that they
-//! overtake. The node on the writer's [own host](own_node) stays a spare while the others are about as fast.
+//! overtake. The node on the writer's own host (`own_node`) stays a spare while the others are about as fast.
 
 mod follower;
 mod kept;

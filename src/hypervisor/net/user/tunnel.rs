@@ -2,7 +2,7 @@
 //!
 //! A tunnel begins as a connection to the console port, with [`Command::Tunnel`].
 //! A host that is not live keeps it, so a failover needs no new connection. An entry that cannot reach the live host asks
-//! the other one to relay a tunnel to it. Within one host, a [mailbox](super::mailbox) may carry its packets.
+//! the other one to relay a tunnel to it. Within one host, a mailbox may carry its packets.
 
 use std::io;
 use std::net::Ipv4Addr;
