@@ -18,7 +18,6 @@ use crate::state::safe_mode;
 
 /// The time between two looks at a VM.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-const SECOND_LOOK_AFTER: Duration = Duration::from_millis(500);
 /// How long a service without a health check may take to open its port.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -114,27 +113,6 @@ impl Stack<'_> {
     pub(super) fn announce(&self, wait: String) {
         if self.announced.lock().unwrap_or_else(PoisonError::into_inner).insert(wait.clone()) {
             note!("{wait}");
-        }
-    }
-}
-
-/// Awaits a condition, and again a moment later. As in Docker, a service that fails at once does not count as running.
-pub(super) async fn lasts<F: Future<Output = anyhow::Result<()>>>(condition: impl Fn() -> F) -> anyhow::Result<()> {
-    condition().await?;
-    tokio::time::sleep(SECOND_LOOK_AFTER).await;
-    condition().await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_service_that_fails_at_once_does_not_count_as_running() {
-        for (lifetime_ms, counts) in [(100, false), (10_000, true)] {
-            let end = tokio::time::Instant::now() + Duration::from_millis(lifetime_ms);
-            let runs = || async move { if tokio::time::Instant::now() < end { Ok(()) } else { bail!("it has ended") } };
-            assert_eq!(lasts(runs).await.is_ok(), counts);
         }
     }
 }

@@ -4,6 +4,7 @@
 mod in_docker;
 #[doc(hidden)]
 pub mod one_off;
+mod readiness;
 pub(super) mod rehearsal;
 mod released;
 
@@ -20,7 +21,6 @@ use lockstep_hypervisor::process::GRACE;
 use lockstep_store::catalogue::Known;
 
 use self::in_docker::InDocker;
-use super::conditions::lasts;
 use super::data_choice::DataChoice;
 use super::engines::selection::Selection;
 use super::images::Images;
@@ -379,33 +379,6 @@ impl<'a> Plan<'a> {
             booted.borrow_mut().insert(name.clone());
         }
         Ok(())
-    }
-
-    /// After that, waits until the services run, and are healthy if they have a health check. Others may have done their
-    /// jobs.
-    pub async fn await_ready(&self, stack: &Stack<'_>, patience: Option<Duration>) -> anyhow::Result<()> {
-        let wanted = self.services.iter().filter(|it| self.wanted.contains(&it.service.name));
-        let all = together(wanted.map(|settings| async move {
-            let meets = |condition| stack.await_condition(&settings.vm, &settings.service.name, condition);
-            match settings.has_health_check {
-                true => meets(Condition::Healthy).await,
-                false => lasts(|| meets(Condition::Started)).await,
-            }
-        }));
-        let in_docker = self.in_docker.services.iter();
-        let in_docker = together(in_docker.map(|service| lasts(move || stack.await_containers(service, None))));
-        let all = async { tokio::try_join!(all, in_docker).map(drop) };
-        // As in Docker, 0 is no limit.
-        let (began, patience) =
-            (tokio::time::Instant::now(), patience.filter(|it| !it.is_zero()).unwrap_or(Duration::MAX));
-        let waited = tokio::time::timeout(patience, all).await;
-        waited.ok().with_context(|| format!("not all services are healthy after {patience:?} ({COMPOSE} ps)"))??;
-        let left = patience.saturating_sub(began.elapsed());
-        together(self.pods.iter().map(|pod| {
-            let members = self.services.iter().filter(|it| it.vm == pod.vm && self.wanted.contains(&it.service.name));
-            stack.check_ports_in(&pod.vm, members.collect(), left)
-        }))
-        .await
     }
 
     /// Refuses names that other VMs have, and external networks and volumes that are missing.
