@@ -94,7 +94,10 @@ fn what_is_no_image_is_refused_and_left_alone() {
     assert!(matches!(error(&host::image(directory.path(), "empty", 0), ""), DiskError::Size { size: 0, .. }));
     assert!(matches!(error(&directory.path().join("none"), ""), DiskError::Image { what: "open", .. }));
     assert!(matches!(error(directory.path(), ""), DiskError::Image { .. }));
-    assert!(matches!(error(Path::new("/dev/null"), ""), DiskError::Image { .. } | DiskError::ImageMetadata(_)));
+    assert!(matches!(error(Path::new("/dev/null"), ""), DiskError::Image { .. }));
+    let pipe = directory.path().join("pipe");
+    nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    assert!(matches!(error(&pipe, ",ro"), DiskError::Image { what: "open", .. }));
     // An image with a backing file.
     let over = directory.path().join("over.qcow2");
     let backing =

@@ -134,11 +134,12 @@ impl RawFile {
     /// Opens `path`; with `direct`, using O_DIRECT.
     pub fn open(path: &Path, read_only: bool, direct: bool) -> io::Result<Self> {
         let flags = if direct { libc::O_DIRECT } else { 0 };
-        let file = OpenOptions::new().read(true).write(!read_only).custom_flags(flags).open(path)?;
-        let kind = file.metadata()?.file_type();
+        // To open a named pipe would wait for its other end.
+        let kind = path.metadata()?.file_type();
         if !kind.is_file() && !kind.is_block_device() {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "it is neither a file nor a block device"));
         }
+        let file = OpenOptions::new().read(true).write(!read_only).custom_flags(flags).open(path)?;
         // The length of a block device is not in its metadata.
         let size = lseek(&file, 0, Whence::SeekEnd)? as u64;
         let (can_try, lost_writes) = (AtomicBool::new(!direct), AtomicBool::new(false));

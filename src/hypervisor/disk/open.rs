@@ -126,12 +126,12 @@ fn files(spec: &DiskSpec) -> impl Iterator<Item = &PathBuf> {
 /// Locks an image and checks that it has the given format.
 fn hold_image(spec: &DiskSpec, path: &Path, hold: Hold) -> Result<Lock, DiskError> {
     let failed = |what| move |source| DiskError::Image { what, path: path.into(), source };
+    // Read without O_DIRECT, which cannot read only a few bytes. This comes first, so that only an image is locked.
+    let raw = RawFile::open(path, spec.read_only, false).map_err(failed("open"))?;
     let file = File::options().read(true).write(!spec.read_only).open(path).map_err(failed("open"))?;
     let Some(lock) = lock::lock(file, hold).map_err(failed("lock"))? else {
         return Err(DiskError::InUse { path: path.into() });
     };
-    // Read without O_DIRECT, which cannot read only a few bytes.
-    let raw = RawFile::open(path, spec.read_only, false).map_err(failed("open"))?;
     let mut first = [0; 8];
     let read = if raw.size() >= 8 { raw.read_at(&mut first, 0).map_err(failed("read"))? } else { 0 };
     check_format(spec, path, &first[..read])?;
