@@ -129,7 +129,8 @@ fn files(source: &Source, start: &Path, variables: &Variables, report: &Report) 
         }
     }
     let (names, start) = (FILES.join(", "), start.display());
-    Err(Problem::new(None, format!("no Compose file ({names}) is in {start} or its parents; name one with `-f`")))
+    let remedy = "name one with `-f`, or a project that exists with `-p`";
+    Err(Problem::new(None, format!("no Compose file ({names}) is in {start} or its parents; {remedy}")))
 }
 
 fn first_of(names: &[&str], directory: &Path, report: &Report) -> Option<PathBuf> {

@@ -30,7 +30,6 @@ use super::pod_update::{self, Pod};
 use super::settings::Settings;
 use super::start::awaited;
 use super::{Progress, Stack, check, group_of, lone, services_of, together, with_progress};
-use crate::local_system::invocation::COMPOSE;
 use crate::operations::networks;
 use crate::operations::orders::Managed;
 use crate::operations::protect::Mode;

@@ -451,7 +451,7 @@ impl fmt::Display for Problem {
             LinkDown { network, why, unreachable } => {
                 write!(f, "the link to Docker's network {network} is down: {why}")?;
                 if unreachable.is_empty() {
-                    write!(f, ". If it is no longer needed: lockstep network unlink {network}")
+                    write!(f, ". No container is known to need it. To remove it: lockstep network unlink {network}")
                 } else {
                     write!(f, ". These containers are unreachable: {}", unreachable.join(", "))
                 }

@@ -159,7 +159,8 @@ pub(super) fn network() -> Finding {
 /// cannot see it.
 pub(super) fn firewall() -> Option<Finding> {
     const DROPS: &str = "the chain FORWARD of iptables drops packets by default";
-    const ADMIT: &str = "For routed guests: iptables -I FORWARD -i ls+ -j ACCEPT, and the same with -o. For a bridge: \
+    const ADMIT: &str = "Published ports and addresses on the LAN work regardless. For routed guests: iptables -I \
+                         FORWARD -i ls+ -j ACCEPT, and the same with -o. For a bridge: \
                          iptables -I FORWARD -i br0 -o br0 -j ACCEPT.";
     let rules = String::from_utf8(Command::new("iptables").arg("--list-rules").output().ok()?.stdout).ok()?;
     rules.lines().find(|rule| *rule == "-P FORWARD DROP")?;
