@@ -47,6 +47,8 @@ pub fn matches(shown: &str, line: &str) -> bool {
 /// A line without what varies between runs: its ending, which host it names, and words with digits, such as times, sizes
 /// and IDs.
 pub fn masked(line: &str) -> String {
+    // A service may crash just before or just after `up` has seen it start.
+    let line = line.replace(" no longer runs:", " does not run:");
     let end = ENDINGS.iter().find_map(|ending| line.find(ending)).unwrap_or(line.len());
     let mut words: Vec<String> = Vec::new();
     for word in line[..end].split_whitespace() {
@@ -74,7 +76,7 @@ impl Step {
             // Its other lines describe the machine.
             "lockstep doctor" => matches("ok failover …", shown),
             // How far a service gets before it crashes is a race.
-            up if self.fails && up.starts_with("lockstep compose up") => shown.contains(" no longer runs"),
+            up if self.fails && up.starts_with("lockstep compose up") => shown.contains(" does not run:"),
             _ => !shown.is_empty() && !PASSING.iter().any(|text| shown.contains(text)),
         };
         let mut stable = self.shown.iter().filter(is_stable);
@@ -110,6 +112,7 @@ fn a_shown_line_matches_by_its_words() {
 #[test]
 fn runs_differ_only_in_figures_and_hosts() {
     assert_eq!(masked("db protected host-a host-b 900 µs (1.5 kB)"), masked("db protected host-c host-a 2 ms (80 B)"));
+    assert_eq!(masked("`db` no longer runs: it ended"), masked("`db` does not run: it ended"));
     assert_ne!(masked("db protected host-a"), masked("db degraded host-a"));
     assert_ne!(masked("runs on host-a, protected by host-b"), masked("runs on host-a"));
 }

@@ -12,8 +12,8 @@ use crate::local_system::invocation::COMPOSE;
 const SECOND_LOOK_AFTER: Duration = Duration::from_millis(500);
 
 impl Plan<'_> {
-    /// After the start, waits until the services run, and are healthy if they have a health check. Others may have done their
-    /// jobs.
+    /// After the start, waits until the services run, and are healthy if they have a health check. Others may have done
+    /// their jobs.
     pub async fn await_ready(&self, stack: &Stack<'_>, patience: Option<Duration>) -> anyhow::Result<()> {
         let wanted = self.services.iter().filter(|it| self.wanted.contains(&it.service.name));
         let all = together(wanted.map(|settings| async move {
