@@ -78,6 +78,16 @@ fn an_executable_heap_has_tripwires() {
     assert!(preemptions_of("executable").0 < 33);
 }
 
+/// A chain trips 256 times in each of the program's 2,000 rounds, and each trip passes safepoints.
+#[test]
+fn short_loops_of_random_writes_lose_their_chain_after_a_preemption() {
+    let directory = tempfile::tempdir().unwrap();
+    let log = record(directory.path(), &image(directory.path()), "scatter");
+    assert!(preemptions(&log).0 > 0);
+    let safepoints = read_log(&log).1.last().unwrap().at.polls;
+    assert!(safepoints < 512_000, "{safepoints} safepoints");
+}
+
 /// KVM's count of the page faults that it has resolved for the one vCPU of this process.
 fn faults_of_kvm() -> u64 {
     const KVM_GET_STATS_FD: u64 = 0xaece;

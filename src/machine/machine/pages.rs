@@ -409,8 +409,10 @@ impl Pages {
             let mut collector = self.collector();
             self.inner.collect_by(&mut collector, false)?;
             let written = collector.stretch.as_ref().map(Bitmap::count);
+            // A hint's faults slow a loop that writes much, so it gets the time that it would have had without them.
+            let hinted = if collector.retention.was_hint_in_vain() { collector.hinted.count() } else { 0 };
             drop(collector);
-            let pages = written.unwrap_or_else(|| self.used().count());
+            let pages = written.map_or_else(|| self.used().count(), |written| written + hinted);
             *until = Some(self.collector().retention.defer_preemption(pages, Instant::now()));
         }
         Ok(Some(Instant::now()) < *until)
@@ -481,7 +483,7 @@ impl Inner {
         let (of_guest, spared) = if collector.logging { self.vm.read_log(empties)? } else { Default::default() };
         let (mut written, of_host) = (Bitmap(of_guest), memory::take_written(self.ram.low()));
         let Collector { digest, stretch, used, copiers, retention, hinted, .. } = collector;
-        retention.charge_hints(hinted.remove_all(&written.0));
+        retention.note_faults_for_hints(hinted.remove_all(&written.0));
         written.add(&of_host);
         digest.iter_mut().chain(stretch).chain(used).for_each(|bitmap| bitmap.add(&written.0));
         spared.into_iter().for_each(|page| written.remove(page));

@@ -10,8 +10,9 @@
 
 enum { PAGES = 8192, PAGE = 4096, WORDS = PAGES * PAGE / 8 };
 
-// Each is `long loop(volatile int *signals_left, long *words, long count)`, and makes at least one pass.
-extern const char spin[], sum[], fill[], code_end[];
+// Each is `long loop(volatile int *signals_left, long *words, long count)`, and makes at least one pass. `scatter`
+// writes `count` times to one of 2,048 pages at random, and only to one line of each, so that any cache holds them.
+extern const char spin[], sum[], fill[], scatter[], code_end[];
 __asm__(".section .rodata\n"
         "spin: cmpl $0, (%rdi); jg spin; ret\n"
         "sum: xor %eax, %eax; mov %rdx, %rcx\n"
@@ -19,6 +20,8 @@ __asm__(".section .rodata\n"
         "fill: mov %rdx, %rcx\n"
         "1: .rept 8; imul $1103515245, %rax, %rax; inc %rax; .endr\n"
         "mov %rax, -8(%rsi,%rcx,8); dec %rcx; jnz 1b; cmpl $0, (%rdi); jg fill; ret\n"
+        "scatter: imul $1664525, %eax, %eax; add $1013904223, %eax; mov %eax, %ecx; shr $21, %ecx\n"
+        "imul $4096 + 64, %ecx, %ecx; incq (%rsi,%rcx); dec %rdx; jnz scatter; ret\n"
         "code_end: .text");
 
 static volatile int signals_left, none;
@@ -81,6 +84,14 @@ static void fill_executable_heap(void) {
     }
 }
 
+// Each round would end well within a tick by itself.
+static void scatter_after_preemption(void) {
+    count_in_each_page();
+    signals_left = 2;
+    run(spin, &signals_left, 0);
+    for (int round = 0; round < 2000; round++) run(scatter, &none, 1 << 19);
+}
+
 static void read_between_spins(int rounds) {
     count_in_each_page();
     while (rounds--) {
@@ -100,6 +111,7 @@ int main(int words, char **word) {
     else if (!strcmp(word[1], "spin")) spin_after_writes();
     else if (!strcmp(word[1], "sum")) sum_after_writes();
     else if (!strcmp(word[1], "calls")) pass_pages_to_kernel();
+    else if (!strcmp(word[1], "scatter")) scatter_after_preemption();
     else read_between_spins(atoi(word[1]));
     puts("done");
 }

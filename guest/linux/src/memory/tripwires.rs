@@ -8,6 +8,7 @@
 //!
 //! A loop that writes at random trips them all at once. It needs a *chain*: one page is the *lead*, and its trip arms
 //! the next lead. The fewer pages the loop writes, the more often it trips, and the cheaper is a preemption instead.
+//! A long chain slows a loop so much that it seems to need one, so only a preemption is [`proof`] of that.
 //!
 //! Quicksort trips all pages of a range, and then stays in it. It needs a *trail*: each trip arms the page of the one
 //! before. That makes every sweep slower, so it is done only for a while after a preemption.
@@ -28,6 +29,7 @@ use crate::arch::cpu;
 use crate::clock;
 
 pub mod hidden;
+mod proof;
 
 /// `vm.tripwires`: 0 arms none.
 pub static ENABLED: AtomicU64 = AtomicU64::new(1);
@@ -69,6 +71,11 @@ const MAX_TRAIL_REPEATS: usize = 4;
 /// fault costs exits.
 fn many_hot() -> usize {
     if cpu::get().is_hardware() { 8 } else { 32 }
+}
+
+/// So many leads take about a third of a period.
+fn max_leads_without_proof() -> usize {
+    if cpu::get().is_hardware() { 1024 } else { 32 }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -117,6 +124,7 @@ pub struct Tripwires {
     /// The oldest comes first. None is armed.
     hot: Vec<Hot>,
     hidden: hidden::Hidden,
+    proof: proof::Proof,
 }
 
 impl Tripwires {
@@ -134,6 +142,11 @@ impl Tripwires {
     pub fn note_preemption(&mut self, thread: u32, rip: u64) {
         self.hidden.note_preemption(rip & !(PAGE - 1));
         (self.is_on, self.period.was_preempted) = (true, true);
+        if !self.proof.holds() {
+            // The chain was too expensive only while nothing showed the need for it.
+            self.rests_until = 0;
+        }
+        self.proof.note_preemption(self.period.number);
         self.needed_until = self.period.number + NEED_PERIODS;
         self.trails_until = self.period.number + TRAIL_PERIODS;
         if self.period.lead.is_some() {
@@ -166,6 +179,9 @@ impl Tripwires {
         let follows_chain = leads >= MIN_HOT && 3 * leads >= trips;
         self.period = Period { number, began_ns: now_ns, follows_chain, ..Period::default() };
         self.hot.retain(|hot| number < hot.period + HOT_PERIODS);
+        if !self.is_needed() {
+            self.proof = proof::Proof::default();
+        }
         match (was_preempted && !self.rests(), self.is_needed() && trips < AMPLE_TRIPS) {
             (true, _) => ARMED_AFTER_PREEMPTION,
             (false, true) => ARMED_IN_NEED,
@@ -192,8 +208,13 @@ impl Tripwires {
             }
             self.hot.push(Hot { page, thread, period: self.period.number });
         }
-        if self.period.lead.take_if(|lead| lead.page == page || lead.thread != thread).is_some() && !was_quiet {
+        if let Some(lead) = self.period.lead.take_if(|lead| lead.page == page || lead.thread != thread)
+            && !was_quiet
+        {
             self.period.needless_leads += 1;
+            if lead.thread == thread {
+                self.proof.note_own_safepoint(self.period.number);
+            }
         }
     }
 
@@ -216,10 +237,15 @@ impl Tripwires {
         let mut own = self.hot.iter().rev().filter(|hot| hot.thread == thread && hot.page != tripped);
         let count = own.clone().count();
         let are_few = count < many_hot();
-        if are_few && (count < MIN_HOT || self.rests()) {
+        let max_leads = match (self.proof.holds(), are_few) {
+            (false, _) => Some(max_leads_without_proof()),
+            (true, true) => Some(CHEAP_LEADS + count),
+            (true, false) => None,
+        };
+        if count < MIN_HOT || (max_leads.is_some() && self.rests()) {
             return None;
         }
-        if are_few && self.period.leads >= CHEAP_LEADS + count {
+        if max_leads.is_some_and(|max| self.period.leads >= max) {
             self.rests_until = self.period.number + BACKOFF_PERIODS;
             return None;
         }

@@ -52,6 +52,8 @@ pub(super) struct Retention {
     hints_paid: Option<Instant>,
     /// A hint has emptied the log since the last digest.
     has_followed_hint: bool,
+    /// The faults that hints have cost since the last one that could be followed.
+    faults_since_hint: usize,
 }
 
 impl Retention {
@@ -125,11 +127,22 @@ impl Retention {
     /// Returns whether the hint empties the log, which has so many pages.
     pub fn follows_hint(&mut self, pages: usize) -> bool {
         self.has_followed_hint |= pages > FEW_PAGES;
+        self.faults_since_hint = 0;
         pages > FEW_PAGES
     }
 
-    /// Hints have cost so many faults.
-    pub fn charge_hints(&mut self, faults: usize) {
+    /// So many pages that hints took out of the log were written again.
+    pub fn note_faults_for_hints(&mut self, faults: usize) {
+        self.faults_since_hint += faults;
+        self.charge_hints(faults);
+    }
+
+    /// Whether the guest has written many of them since the last hint.
+    pub fn was_hint_in_vain(&self) -> bool {
+        self.faults_since_hint >= MANY_PAGES
+    }
+
+    fn charge_hints(&mut self, faults: usize) {
         self.hints_paid = self.hints_paid.map(|paid| paid + TIME_FOR_A_FAULT * faults as u32);
     }
 
@@ -188,6 +201,17 @@ mod tests {
         assert!(!retention.forgives_hints(MANY_PAGES) && !retention.affords_hint(1 << 18, now));
         assert!(retention.forgives_hints(5) && retention.affords_hint(1 << 18, now));
         assert!(!retention.follows_hint(FEW_PAGES));
+    }
+
+    #[test]
+    fn a_hint_was_in_vain_if_many_pages_are_written_again_before_the_next() {
+        let mut retention = Retention::default();
+        assert!(retention.follows_hint(10_000));
+        retention.note_faults_for_hints(MANY_PAGES - 1);
+        assert!(!retention.was_hint_in_vain());
+        retention.note_faults_for_hints(1);
+        assert!(retention.was_hint_in_vain());
+        assert!(!retention.follows_hint(MANY_PAGES) && !retention.was_hint_in_vain());
     }
 
     /// The times of the digests that empty the log, in ms, if each reads 100 pages.
