@@ -28,6 +28,7 @@ mod health;
 mod home;
 mod hosts;
 mod hung_kernel;
+mod idle_cluster;
 mod kernel_layers;
 mod layers;
 mod limits;

@@ -14,6 +14,7 @@ use lockstep_hypervisor::host::control::HostControl;
 use lockstep_hypervisor::process::{GRACE, Signals, expect_shutdown, leave};
 use lockstep_hypervisor::status::Role;
 use lockstep_hypervisor::stop;
+use lockstep_os::maxima::maximum;
 use nix::sys::signal::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -40,8 +41,10 @@ pub struct ManagedReplica {
 }
 
 impl ManagedReplica {
-    async fn read_grace(&self) -> Option<Duration> {
-        let all = stop_timeouts(self.sessions.as_ref()?).read().await.ok()?;
+    /// The VM's time, unless the table still has the `known` version. A full read would cost every arbiter a flush.
+    async fn read_grace(&self, known: &mut Option<u64>) -> Option<Duration> {
+        let (version, all) = stop_timeouts(self.sessions.as_ref()?).read_if_changed(*known).await.ok()??;
+        *known = Some(version);
         Some(all.get(&self.control.status().vm).map_or(GRACE, |ms| Duration::from_millis(*ms).min(MAX_GRACE)))
     }
 
@@ -57,11 +60,11 @@ impl ManagedReplica {
 
     /// Acts on the first signal.
     pub async fn follow(self, mut signals: Signals) {
-        let mut grace = GRACE;
+        let (mut grace, mut version) = (GRACE, None);
         let refresh = async {
             loop {
-                grace = self.read_grace().await.unwrap_or(grace);
-                sleep(REFRESH_INTERVAL).await;
+                grace = self.read_grace(&mut version).await.unwrap_or(grace);
+                sleep(maximum(REFRESH_INTERVAL, REFRESH_INTERVAL / 60)).await;
             }
         };
         let kind = tokio::select! {
@@ -82,7 +85,7 @@ impl ManagedReplica {
         note!("signal {}: the guest has neither a backup nor a log, and is asked to end", kind.as_raw_value());
         self.control.shut_down();
         let asked_at = Instant::now();
-        let grace = timeout(LAST_READ_TIMEOUT, self.read_grace()).await.ok().flatten().unwrap_or(grace);
+        let grace = timeout(LAST_READ_TIMEOUT, self.read_grace(&mut None)).await.ok().flatten().unwrap_or(grace);
         sleep_until(asked_at + grace).await;
         stop::sync(&self.console).await;
         self.control.request_stop();
