@@ -11,9 +11,9 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::console::exec::order::Order;
+use crate::console_port::Port;
 use crate::console_port::wire::Command;
-use crate::control::commands::{GRACE, PATIENCE, ask};
-use crate::control::request;
+use crate::control::commands::{GRACE, PATIENCE, Ports};
 use crate::status::{DiskStatus, GuestState, Status};
 
 /// A disk that completes no request for this long is given up. A chain needs less to remove a dead node.
@@ -38,21 +38,21 @@ enum Guest {
 /// A guest that the host `asked` is to end.
 #[derive(Clone, Copy)]
 struct Ending<'a> {
-    addresses: &'a [String],
+    ports: Ports<'a>,
     asked: &'a str,
 }
 
 impl Ending<'_> {
     async fn look(self) -> Result<Guest, WritesLost> {
-        let mut addresses = Vec::from_iter(self.addresses);
-        addresses.sort_by_key(|address| *address != self.asked);
-        for address in addresses {
-            match request::details(address, PATIENCE).await {
+        let mut ports = Vec::from_iter(self.ports.iter());
+        ports.sort_by_key(|port| port.address != self.asked);
+        for port in ports {
+            match port.details(PATIENCE).await {
                 Ok((_, details)) if details.has_lost_writes => return Err(WritesLost),
                 Ok((status, _)) if !matches!(status.guest, GuestState::Ended(_)) => {
                     return Ok(Guest::Runs(status.into()));
                 }
-                Err(error) if address == self.asked && !error.is_refused() => return Ok(Guest::Unknown),
+                Err(error) if port.address == self.asked && !error.is_refused() => return Ok(Guest::Unknown),
                 Ok(_) | Err(_) => {}
             }
         }
@@ -97,9 +97,9 @@ impl Ending<'_> {
 
     /// Lets the guest's kernel write what it has cached. Other guests, and older kernels, refuse that.
     async fn sync(self) -> Result<(), WritesLost> {
-        let (_addresses, hosts) = watch::channel(self.addresses.to_vec());
+        let (_addresses, hosts) = watch::channel(self.ports.addresses.to_vec());
         tokio::select! {
-            _ = Order { verb: pod::SYNC, ..Order::default() }.give(hosts, Duration::MAX) => Ok(()),
+            _ = Order { verb: pod::SYNC, ..Order::default() }.give(self.ports.vm, hosts, Duration::MAX) => Ok(()),
             waited = self.await_disk(DISK_TIMEOUT) => waited.map(drop),
         }
     }
@@ -110,7 +110,7 @@ impl Ending<'_> {
             return Ok(());
         }
         self.sync().await?;
-        match force(self.addresses, tell).await {
+        match force(self.ports, tell).await {
             // It has ended by itself at the last moment.
             Err(error) if !error.is::<WritesLost>() && matches!(self.look().await?, Guest::Ended) => Ok(()),
             stopped => stopped,
@@ -119,43 +119,52 @@ impl Ending<'_> {
 }
 
 /// Stops the guest at once, and waits for its writes. `tell` gets the host that does it, and its answer.
-async fn force(addresses: &[String], tell: impl Fn(&str, &str) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    let (asked, answer) = ask(addresses, Command::Stop, PATIENCE).await?;
+async fn force(ports: Ports<'_>, tell: impl Fn(&str, &str) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let (asked, answer) = ports.ask(Command::Stop, PATIENCE).await?;
     tell(asked, &answer)?;
     // The host waits for the writes, and then for each volume that it gives back.
-    let has_requests = Ending { addresses, asked }.await_disk(5 * DISK_TIMEOUT).await?;
+    let has_requests = Ending { ports, asked }.await_disk(5 * DISK_TIMEOUT).await?;
     ensure!(!has_requests, "it is being stopped, but its last writes are not stored yet (lockstep status)");
     Ok(())
 }
 
 /// Lets the guest that runs at this console port write what it has cached, as far as it can.
-pub async fn sync(address: &str) {
-    let _ = Ending { addresses: &[address.into()], asked: address }.sync().await;
+pub async fn sync(Port { address, vm }: Port<'_>) {
+    let _ = Ending { ports: Ports { addresses: &[address.into()], vm }, asked: address }.sync().await;
 }
 
 /// Asks a machine to end by itself, and returns the answer. Later, a task stops it if it has not.
 pub async fn begin_stop(addresses: Vec<String>) -> anyhow::Result<String> {
-    let (asked, answer) = ask(&addresses, Command::PowerButton, PATIENCE).await?;
-    let asked = asked.to_owned();
-    lockstep_os::task::spawn(async move {
-        // The VM's events have the result.
-        let _ = Ending { addresses: &addresses, asked: &asked }.enforce(GRACE, |_, _| Ok(())).await;
-    });
-    Ok(answer)
+    Ports::at(&addresses).begin_stop().await
 }
 
 /// Ends a machine: by itself, or by force after `grace`.
 pub async fn stop_at(addresses: &[String], grace: Duration) -> anyhow::Result<()> {
-    stop_named(None, addresses, grace).await
+    Ports::at(addresses).stop(None, grace).await
 }
 
-/// The same, but the answers are printed with the VM's name, if it is given, instead of the host's address.
-pub async fn stop_named(name: Option<&str>, addresses: &[String], grace: Duration) -> anyhow::Result<()> {
-    let tell = |asked: &str, answer: &str| Ok(crate::output::print(&format!("{}: {answer}\n", name.unwrap_or(asked)))?);
-    if grace.is_zero() {
-        return force(addresses, tell).await;
+impl Ports<'_> {
+    /// Like [`begin_stop`].
+    pub async fn begin_stop(self) -> anyhow::Result<String> {
+        let (asked, answer) = self.ask(Command::PowerButton, PATIENCE).await?;
+        let (asked, addresses, vm) = (asked.to_owned(), self.addresses.to_vec(), self.vm.map(str::to_owned));
+        lockstep_os::task::spawn(async move {
+            let ports = Ports { addresses: &addresses, vm: vm.as_deref() };
+            // The VM's events have the result.
+            let _ = Ending { ports, asked: &asked }.enforce(GRACE, |_, _| Ok(())).await;
+        });
+        Ok(answer)
     }
-    let (asked, answer) = ask(addresses, Command::PowerButton, PATIENCE).await?;
-    tell(asked, &answer)?;
-    Ending { addresses, asked }.enforce(grace, tell).await
+
+    /// Like [`stop_at`]. The answers are printed with `label`, if it is given, instead of the host's address.
+    pub async fn stop(self, label: Option<&str>, grace: Duration) -> anyhow::Result<()> {
+        let tell =
+            |asked: &str, answer: &str| Ok(crate::output::print(&format!("{}: {answer}\n", label.unwrap_or(asked)))?);
+        if grace.is_zero() {
+            return force(self, tell).await;
+        }
+        let (asked, answer) = self.ask(Command::PowerButton, PATIENCE).await?;
+        tell(asked, &answer)?;
+        Ending { ports: self, asked }.enforce(grace, tell).await
+    }
 }

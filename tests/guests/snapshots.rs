@@ -7,6 +7,7 @@ use std::os::unix::net::UnixStream;
 use std::process::Command;
 
 use lockstep_cluster::state::reader;
+use lockstep_hypervisor::console_port::Port;
 use lockstep_hypervisor::control::hold::Hold;
 use serde_json::json;
 use support::eventually;
@@ -77,7 +78,7 @@ volumes: {j: {x-lockstep: {size: 16M}}, t: {x-lockstep: {size: 16M}}}",
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let view = runtime.block_on(reader::look(&arbiter(user).parse().unwrap())).unwrap();
     let port = &view.vms["shop-db"].runner().unwrap().control;
-    let (hold, before) = (runtime.block_on(Hold::begin(port)).unwrap(), count());
+    let (hold, before) = (runtime.block_on(Hold::begin(Port::at(port))).unwrap(), count());
     eventually("the hold times out", || (count() > before + 2).then_some(()));
     let error = runtime.block_on(hold.end()).expect_err("it has written during a hold");
     assert!(error.to_string().contains("timed out"), "{error}");

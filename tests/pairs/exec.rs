@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use lockstep::testbed::pair::words;
 use lockstep::testbed::process::{Process, confine, lockstep};
+use lockstep_arbiter::Claim;
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::pty::{Winsize, openpty};
 use nix::sys::signal::{Signal, kill};
@@ -328,4 +329,41 @@ fn every_byte_arrives_once_across_failovers_and_none_before_its_release() {
     copy.stdin.take().unwrap().write_all(&archive[500_000..]).unwrap();
     assert!(copy.wait().unwrap().success());
     assert!(output(exec(&hosts, "", "busybox cat /tmp/a/copy"), b"").stdout == data[..1 << 20]);
+}
+
+/// The arbiter still has the console port of a VM that has died, and another VM has opened that port.
+#[test]
+fn a_command_for_a_vm_does_not_reach_the_one_that_has_its_port_now() {
+    let other = Recorded::start(&["--name", "other"]);
+    let directory = other.files.path().join("arbiter");
+    fs::create_dir(&directory).unwrap();
+    let directory = directory.to_str().unwrap();
+    let (arbiter, _) = lockstep_arbiter::open(&directory.parse().unwrap()).unwrap();
+    let control = Some(other.console.clone());
+    let claim = Claim { generation: 1, host: 1, host_name: "first".into(), shared_with: None, control };
+    arbiter.compare_and_set("dead", None, &claim).unwrap();
+
+    let commands = [
+        "exec dead busybox touch /work/file",
+        "cp image/etc/passwd dead:/work/file",
+        "console dead --wait 1",
+        "logs dead",
+        "status dead",
+        "snapshot dead snapshot",
+        "pause dead",
+        "reset dead",
+        "switch dead",
+        "stop dead",
+    ];
+    // Together, because some wait for seconds for the VM to come back.
+    let started = commands.map(|line| {
+        let mut command = lockstep(words(line));
+        command.env("LOCKSTEP_ARBITER", directory).current_dir(other.files.path());
+        (line, Process::start(line, command, None).unwrap())
+    });
+    for (line, mut command) in started {
+        let (status, said) = (command.ends().unwrap(), command.said().join("\n"));
+        assert!(!status.success() && said.contains(r#"the port is now that of VM "other""#), "{line}: {said}");
+    }
+    assert_eq!(other.does("busybox ls /work"), "");
 }

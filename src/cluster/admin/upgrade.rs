@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use lockstep_arbiter::uri::OWN_CLUSTER;
 use lockstep_hypervisor::console_port::wire::Command;
-use lockstep_hypervisor::control::commands::{SWITCH_PATIENCE, ask};
+use lockstep_hypervisor::control::commands::{Ports, SWITCH_PATIENCE};
 use lockstep_hypervisor::output::print;
 use lockstep_hypervisor::output::wait::Wait;
 use lockstep_hypervisor::process::runtime;
@@ -174,7 +174,8 @@ impl Upgrade {
                 (false, _) => return Ok(()),
             };
             print(&format!("{name}: {what} {}\n", backup.host))?;
-            ask(std::slice::from_ref(&asked.control), command, SWITCH_PATIENCE)
+            Ports::of(&asked.vm, std::slice::from_ref(&asked.control))
+                .ask(command, SWITCH_PATIENCE)
                 .await
                 .with_context(|| format!("`{name}`"))?;
             let is_done = async |seen: &Observation| {

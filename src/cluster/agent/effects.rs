@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use lockstep_arbiter::Claim;
 use lockstep_arbiter::zookeeper::value::Value;
+use lockstep_hypervisor::console_port::Port;
 use lockstep_hypervisor::console_port::wire::Command;
-use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::host::events::{Event, What};
 use lockstep_hypervisor::stop;
 use lockstep_machine::os::clock::wall_clock_ns;
@@ -38,7 +38,7 @@ impl Driver {
             Effect::Renew => self.following.renew(),
             Effect::Survey(view) => return reply(Reply::Survey(Box::new(self.survey(view)))),
             Effect::Prepare => return reply(committed("", self.writer().prepare().await.map(|()| Written::Done))),
-            Effect::AskNeeds { control } => return reply(Reply::Needs(Self::needs(&control).await)),
+            Effect::AskNeeds { vm, control } => return reply(Reply::Needs(Self::needs(Port::of(&vm, &control)).await)),
             Effect::Place { place, reservations } => {
                 return reply(committed(&place.vm, write(&self.writer(), &place, &reservations).await));
             }
@@ -69,7 +69,7 @@ impl Driver {
                 self.in_background(async move { Input::Probed { answers: shutdown::answers(&voter).await, voter } });
             }
             Effect::Flush { vm, control } => self.in_background(async move {
-                stop::sync(&control).await;
+                stop::sync(Port::of(&vm, &control)).await;
                 Input::Flushed { vm }
             }),
             Effect::EndReplicas => self.processes.replicas().iter().for_each(Process::terminate),
@@ -146,7 +146,7 @@ async fn ask(request: Request) -> Input {
         Demand::Leave => Command::Leave,
         Demand::Switch => Command::Switch,
     };
-    let answer = match request::command(&request.control, command, request.demand.patience()).await {
+    let answer = match Port::of(&request.vm, &request.control).command(command, request.demand.patience()).await {
         Ok(answer) if answer.accepted => Ok(answer.text),
         Ok(refusal) => Err(refusal.text),
         Err(error) => Err(error.to_string()),

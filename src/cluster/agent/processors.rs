@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::console_port::Port;
 use lockstep_hypervisor::status::details::PairStatus;
 use lockstep_store::catalogue::Known;
 use lockstep_store::link;
@@ -23,8 +23,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Driver {
     /// What the guest of the replica at this console port needs of other hosts.
-    pub(super) async fn needs(control: &str) -> Option<PairStatus> {
-        request::details(control, ANSWER_TIMEOUT).await.ok().map(|(_, details)| details.pair)
+    pub(super) async fn needs(port: Port<'_>) -> Option<PairStatus> {
+        port.details(ANSWER_TIMEOUT).await.ok().map(|(_, details)| details.pair)
     }
 
     /// This host as the other agents see it.

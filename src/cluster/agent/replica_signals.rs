@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockstep_arbiter::zookeeper::Sessions;
+use lockstep_hypervisor::console_port::Port;
 use lockstep_hypervisor::control::handler::ControlHandler;
 use lockstep_hypervisor::host::control::HostControl;
 use lockstep_hypervisor::process::{GRACE, Signals, expect_shutdown, leave};
@@ -87,7 +88,7 @@ impl ManagedReplica {
         let asked_at = Instant::now();
         let grace = timeout(LAST_READ_TIMEOUT, self.read_grace(&mut None)).await.ok().flatten().unwrap_or(grace);
         sleep_until(asked_at + grace).await;
-        stop::sync(&self.console).await;
+        stop::sync(Port::at(&self.console)).await;
         self.control.request_stop();
     }
 }

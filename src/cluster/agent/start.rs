@@ -1,5 +1,7 @@
 //! Starts a replica on this host, and hands it what the VM's placement and specification say.
 
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::sync::atomic::AtomicU16;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -37,7 +39,7 @@ impl Driver {
             (Some(device), _, Some(bridge)) => plug::plug(device, bridge).await?,
             _ => {}
         }
-        let [control, channel] = self.ports()?;
+        let [control, channel] = self.ports(vm, view)?;
         let mut arguments: Vec<String> = Vec::new();
         let mut add = |words: &[&str]| arguments.extend(words.iter().map(|word| (*word).to_owned()));
         match origin {
@@ -98,14 +100,13 @@ impl Driver {
     }
 
     /// The addresses at which a new replica listens. They use free ports of the configured range.
-    fn ports(&self) -> anyhow::Result<[String; 2]> {
+    fn ports(&self, vm: &str, view: &View) -> anyhow::Result<[String; 2]> {
         let address = |port: u16| self.settings.at(port);
         let Some((first, last)) = self.settings.ports else { return Ok([address(0), address(0)]) };
-        let free = |port: &u16| std::net::TcpListener::bind(address(*port)).is_ok();
         // The replica that was started last may not listen yet, so the search begins after its ports.
         static TAKEN_LAST: AtomicU16 = AtomicU16::new(0);
-        let (earlier, later): (Vec<u16>, Vec<u16>) = (first..=last).partition(|port| *port <= TAKEN_LAST.load(Relaxed));
-        let mut ports = later.into_iter().chain(earlier).filter(free);
+        let free = |port: &u16| std::net::TcpListener::bind(address(*port)).is_ok();
+        let mut ports = candidate_ports(first..=last, TAKEN_LAST.load(Relaxed), address, vm, view).filter(free);
         match (ports.next(), ports.next()) {
             (Some(control), Some(channel)) => {
                 TAKEN_LAST.store(channel, Relaxed);
@@ -113,5 +114,37 @@ impl Driver {
             }
             _ => anyhow::bail!("there are no two free ports from {first} to {last} on {}", self.settings.address),
         }
+    }
+}
+
+/// The ports that a replica of `vm` may try, beginning behind `after`. A console port in another VM's record is left
+/// out: the record may have outlived its process, and clients of 0.7 take whatever answers there for that VM.
+fn candidate_ports(
+    range: RangeInclusive<u16>,
+    after: u16,
+    address: impl Fn(u16) -> String,
+    vm: &str,
+    view: &View,
+) -> impl Iterator<Item = u16> {
+    let others = view.vms.values().flat_map(|it| &it.sides).filter(|replica| replica.vm != vm);
+    let recorded = BTreeSet::from_iter(others.map(|replica| replica.control.clone()));
+    let (earlier, later): (Vec<u16>, Vec<u16>) = range.partition(|port| *port <= after);
+    later.into_iter().chain(earlier).filter(move |port| !recorded.contains(&address(*port)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::records::Replica;
+
+    #[test]
+    fn a_port_in_the_record_of_another_vm_is_not_given_out() {
+        let mut view = View::default();
+        for (vm, control) in [("other", "here:7800"), ("other", "there:7801"), ("own", "here:7802")] {
+            let replica = Replica { vm: vm.into(), control: control.into(), ..Replica::default() };
+            view.vms.entry(vm.into()).or_default().sides.push(replica);
+        }
+        let ports = candidate_ports(7800..=7803, 7802, |port| format!("here:{port}"), "own", &view);
+        assert_eq!(Vec::from_iter(ports), [7803, 7801, 7802]);
     }
 }

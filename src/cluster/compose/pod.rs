@@ -80,10 +80,11 @@ impl Stack<'_> {
         argument: u64,
     ) -> anyhow::Result<Vec<Status>> {
         let hosts = consoles::follow_registered(vm, self.arbiter()).await?;
-        let answer = match (Order { verb: order, container: service, argument }).give(hosts, ANSWER_PATIENCE).await {
-            Err(OrderError::Refused(text, status)) => return Err(released::refusal(vm, order, &text, status)),
-            answer => answer.with_context(|| format!("`{vm}` does not answer"))?,
-        };
+        let answer =
+            match (Order { verb: order, container: service, argument }).give(Some(vm), hosts, ANSWER_PATIENCE).await {
+                Err(OrderError::Refused(text, status)) => return Err(released::refusal(vm, order, &text, status)),
+                answer => answer.with_context(|| format!("`{vm}` does not answer"))?,
+            };
         answer
             .lines()
             .map(Status::parse)

@@ -73,7 +73,10 @@ impl Stack<'_> {
             }
             let container = self.life_cycle(vm)?.container(service).unwrap_or_default();
             let hosts = consoles::follow_registered(vm, self.arbiter()).await?;
-            let answer = match (Order { verb: PROCESSES, container, argument: 0 }).give(hosts, ANSWER_PATIENCE).await {
+            let answer = match (Order { verb: PROCESSES, container, argument: 0 })
+                .give(Some(vm), hosts, ANSWER_PATIENCE)
+                .await
+            {
                 // It has just ended.
                 Err(OrderError::Refused(_, Some(1))) => continue,
                 Err(OrderError::Refused(text, _)) if text.contains(PROCESSES) || text.starts_with("cannot run") => {

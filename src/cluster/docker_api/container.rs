@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::net::user::publish::Ports;
 use lockstep_hypervisor::status::{Health, Role};
 use lockstep_machine::os::clock::wall_clock_ns;
@@ -115,7 +114,7 @@ impl Observation {
         if records_suffice && self.answered_in == Some(vm.generation()) && spec.address().is_none() {
             return by_records();
         }
-        let answer = request::details(&runner.control, STATUS_TIMEOUT).await.ok();
+        let answer = runner.port().details(STATUS_TIMEOUT).await.ok();
         let answer = answer.filter(|(it, _)| it.vm == name && matches!(it.role, Role::Primary | Role::Unprotected));
         let Some((status, details)) = answer else { return by_records() };
         let booted_ns = details.storing.as_ref().map(|storing| storing.boot).filter(|ns| *ns != 0);

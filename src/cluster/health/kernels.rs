@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
-use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::kernel::Kernel;
 
 use super::versions::PATIENCE;
@@ -56,8 +55,7 @@ pub async fn ask(view: &View) -> BTreeMap<String, BootedBy> {
 async fn ask_replicas(vm: &Vm) -> Option<BootedBy> {
     let (runner, mut unknown) = (vm.runner()?, BootedBy::Unreachable);
     for replica in [runner].into_iter().chain(vm.sides.iter().filter(|side| side.protected && *side != runner)) {
-        // Another VM's process may have the port by now.
-        let answer = request::details(&replica.control, PATIENCE).await.ok().filter(|it| it.0.vm == replica.vm);
+        let answer = replica.port().details(PATIENCE).await.ok();
         match answer.map(|(_, details)| details.kernel) {
             Some(Some(Kernel { is_ours, version })) => {
                 return is_ours.then(|| version.map_or(BootedBy::Before06, BootedBy::Version));

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::console_port::Port;
 use lockstep_hypervisor::status::{LogNodeStatus, LogStatus, Status};
 use lockstep_os::task;
 use lockstep_store::chain::config::NodeId;
@@ -57,8 +57,9 @@ pub(super) async fn watch(view: &View, figures: &Figures, patience: Duration) ->
         let Some((runner, first)) = vm.runner().and_then(|it| Some((it, status_of(figures, it)?))) else { continue };
         let (name, address, first) = (name.clone(), runner.control.clone(), first.clone());
         watching.spawn(task::any(async move {
-            let ask = || async { request::status(&address, patience).await.ok() };
-            (name, behind(&first, WATCH_TIME, ask).await)
+            let ask = || async { Port::of(&name, &address).status(patience).await.ok() };
+            let nodes = behind(&first, WATCH_TIME, ask).await;
+            (name, nodes)
         }));
     }
     watching.join_all().await.into_iter().collect()

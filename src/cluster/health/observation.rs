@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use lockstep_arbiter::ensemble::Server;
 use lockstep_arbiter::zookeeper::Sessions;
-use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::address::AddressFault;
 use lockstep_hypervisor::status::details::{Description, Details, PairStatus, SafeModeCause, SnapshotStatus};
 use lockstep_hypervisor::status::services::ServiceStatus;
@@ -236,8 +235,8 @@ async fn all<K: Ord + Send + 'static, V: Send + 'static>(
 async fn ask_runners(view: &View, figures: &Figures) -> BTreeMap<String, Details> {
     let questions = view.vms.iter().filter_map(|(name, vm)| {
         let runner = vm.runner().filter(|runner| replica_status::status_of(figures, runner).is_some())?;
-        let (name, control) = (name.clone(), runner.control.clone());
-        Some(async move { Some((name, request::details(&control, PATIENCE).await.ok()?.1)) })
+        let (name, runner) = (name.clone(), runner.clone());
+        Some(async move { Some((name, runner.port().details(PATIENCE).await.ok()?.1)) })
     });
     all(Vec::from_iter(questions)).await
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::console_port::Port;
 use lockstep_hypervisor::status::{GuestState, Status};
 use lockstep_os::task;
 use serde::Serialize;
@@ -91,7 +91,7 @@ pub(super) async fn watch(view: &View, figures: &Figures, patience: Duration) ->
             while !stalls.is_empty() && began.elapsed() < STALL_TIME {
                 sleep(PAUSE).await;
                 // A replica that falls silent has shown no progress.
-                if let Ok(later) = request::status(&address, patience).await {
+                if let Ok(later) = Port::of(&name, &address).status(patience).await {
                     stalls.retain(|stall| stall.lasts(&first, &later));
                 }
             }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::Health;
 use lockstep_hypervisor::status::services::ServiceStatus;
 
@@ -26,7 +25,7 @@ pub(super) async fn ask(view: &View, figures: &Figures, timeout: Duration) -> BT
     let questions = view.vms.iter().map(async |(name, vm)| {
         let runner = vm.runner().filter(|runner| status_of(figures, runner).is_some())?;
         program(vm).filter(|program| !program.containers.is_empty())?;
-        Some((name.clone(), request::details(&runner.control, timeout).await.ok()?.1.services))
+        Some((name.clone(), runner.port().details(timeout).await.ok()?.1.services))
     });
     futures_util::future::join_all(Vec::from_iter(questions)).await.into_iter().flatten().collect()
 }

@@ -15,15 +15,25 @@ pub struct ConsoleOutput {
 impl ConsoleOutput {
     /// Attaches, and returns the last `lines` of the output so far.
     pub async fn attach(hosts: Consoles, lines: usize) -> anyhow::Result<(Self, Vec<Piece>)> {
-        let (output, mut pieces) = Self::attach_at(hosts, 0).await?;
+        Self::attach_to(None, hosts, lines).await
+    }
+
+    /// The same. With a `vm`, it attaches to no other.
+    #[doc(hidden)]
+    pub async fn attach_to(vm: Option<&str>, hosts: Consoles, lines: usize) -> anyhow::Result<(Self, Vec<Piece>)> {
+        let (output, mut pieces) = Self::attach_at(vm, hosts, 0).await?;
         keep_last_lines(&mut pieces, lines);
         Ok((output, pieces))
     }
 
     /// Attaches, and returns the output so far that the console has from this position on.
-    pub(crate) async fn attach_at(hosts: Consoles, position: u64) -> anyhow::Result<(Self, Vec<Piece>)> {
+    pub(crate) async fn attach_at(
+        vm: Option<&str>,
+        hosts: Consoles,
+        position: u64,
+    ) -> anyhow::Result<(Self, Vec<Piece>)> {
         let mut client =
-            Client::start(Options { hosts, start: Start::At(position), ..Options::new(Vec::<String>::new()) })?;
+            Client::start_for(vm, Options { hosts, start: Start::At(position), ..Options::new(Vec::<String>::new()) })?;
         let (mut position, end) = loop {
             match client.next().await.ok_or(ClientError::Closed)?.what {
                 What::Attached { position, end, .. } => break (position, end),

@@ -7,7 +7,6 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use lockstep_arbiter::ensemble::ELECTION;
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::output::wait::Wait;
 use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::status::{GuestState, Role};
@@ -274,7 +273,7 @@ impl Managed {
 
 /// What a replica says of its guest. Its record changes before that starts, and only when the last outputs have left.
 pub(super) async fn guest_state(runner: &Replica) -> Option<GuestState> {
-    Some(request::status(&runner.control, REPLICA_PATIENCE).await.ok()?.guest)
+    Some(runner.port().status(REPLICA_PATIENCE).await.ok()?.guest)
 }
 
 /// Whether a replica says that its guest has started, and not ended.

@@ -8,7 +8,6 @@ use anyhow::{Context, bail};
 use lockstep_abi::exec::pod::{self, Phase, Status};
 use lockstep_abi::streams::Health;
 use lockstep_hypervisor::console::exec::order::Order;
-use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::output::print;
 use lockstep_hypervisor::output::wait::Wait;
 use lockstep_hypervisor::process::signalled;
@@ -37,7 +36,7 @@ fn is_awaited(status: &Status<String>, condition: &str) -> bool {
 
 async fn order(managed: &Managed, vm: &str, verb: &str, container: &str) -> anyhow::Result<Vec<Status<String>>> {
     let hosts = consoles::follow_registered(vm, &managed.arbiter).await?;
-    let answer = Order { verb, container, argument: 0 }.give(hosts, ANSWER_TIMEOUT).await?;
+    let answer = Order { verb, container, argument: 0 }.give(Some(vm), hosts, ANSWER_TIMEOUT).await?;
     answer.lines().map(Status::parse).collect::<Option<_>>().context("its answer is not valid")
 }
 
@@ -81,7 +80,7 @@ fn program(vm: &Vm) -> Program {
 async fn ask(vm: &Vm, timeout: Duration) -> Vec<ServiceStatus> {
     let skipped = Vec::from_iter(program(vm).skipped_at_boot().map(|container| container.name.clone()));
     let Some(runner) = vm.runner().filter(|_| !skipped.is_empty()) else { return Vec::new() };
-    let all = request::details(&runner.control, timeout).await.map(|(_, details)| details.services);
+    let all = runner.port().details(timeout).await.map(|(_, details)| details.services);
     all.unwrap_or_default().into_iter().filter(|service| skipped.contains(&service.name)).collect()
 }
 

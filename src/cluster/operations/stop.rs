@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use lockstep_hypervisor::control::commands::NotAccepted;
+use lockstep_hypervisor::control::commands::{NotAccepted, Ports};
 use lockstep_hypervisor::output::wait::Wait;
 use lockstep_hypervisor::status::{GuestState, Role};
-use lockstep_hypervisor::stop::{WritesLost, stop_named};
+use lockstep_hypervisor::stop::WritesLost;
 use tokio::time::{sleep, timeout};
 
 use super::orders::{Managed, Until, guest_state};
@@ -34,19 +34,20 @@ pub async fn stop(name: &str, managed: &Managed, grace: Duration) -> anyhow::Res
 
 /// The same for a caller that looks after the services of a shared VM.
 pub(super) async fn stop_guest(name: &str, managed: &Managed, grace: Duration) -> anyhow::Result<ExitCode> {
+    let stop = || async { Ports::of(name, &managed.consoles(name).await?).stop(Some(name), grace).await };
     let mut loss = None;
     loop {
         await_report(name, managed).await?;
         let before = managed.view()?.vms.get(name).cloned().unwrap_or_default();
         let (Some(spec), Some(placement)) = (&before.spec, &before.placement) else {
-            stop_named(Some(name), &managed.consoles(name).await?, grace).await?;
+            stop().await?;
             return Ok(ExitCode::SUCCESS);
         };
         let runs = before.runner().map(|runner| runner.generation);
         if let Some(runner) = before.runner() {
             await_start(name, runner).await;
             // The agents record how it ended.
-            match async { stop_named(Some(name), &managed.consoles(name).await?, grace).await }.await {
+            match stop().await {
                 Ok(()) => {}
                 Err(error) if error.is::<WritesLost>() => loss = Some(error.context(format!("`{name}` is stopped"))),
                 Err(error) => {

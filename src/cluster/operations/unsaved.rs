@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use lockstep_abi::exec::pod;
 use lockstep_hypervisor::console::exec::order::Order;
-use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::GuestState;
 use tokio::time::timeout;
 
@@ -19,9 +18,9 @@ const MAX_SHOWN: usize = 3;
 pub(crate) async fn warn(managed: &Managed, vm: &str, container: &str, who: &str) {
     let ask = async {
         let runner = managed.view().ok()?.vms.get(vm)?.runner()?.clone();
-        request::status(&runner.control, TIMEOUT).await.ok().filter(|status| status.guest == GuestState::Running)?;
+        runner.port().status(TIMEOUT).await.ok().filter(|status| status.guest == GuestState::Running)?;
         let hosts = consoles::follow_registered(vm, &managed.arbiter).await.ok()?;
-        Order { verb: pod::UNSAVED, container, argument: 0 }.give(hosts, TIMEOUT).await.ok()
+        Order { verb: pod::UNSAVED, container, argument: 0 }.give(Some(vm), hosts, TIMEOUT).await.ok()
     };
     let answer = timeout(TIMEOUT, ask).await.ok().flatten().unwrap_or_default();
     let shown = Vec::from_iter(answer.lines().take(MAX_SHOWN).map(|path| path.replace(char::is_control, "?")));

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use lockstep_hypervisor::console_port::Port;
 use lockstep_hypervisor::status::{Role, VolumeStatus};
 use lockstep_image::roots::RootId;
 use lockstep_replication::phase::Phase;
@@ -54,6 +55,14 @@ pub struct Replica {
     /// The root image that it was started with.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image: Option<RootId>,
+}
+
+impl Replica {
+    /// Its console port, at which no other VM is taken for it.
+    #[doc(hidden)]
+    pub fn port(&self) -> Port<'_> {
+        Port::of(&self.vm, &self.control)
+    }
 }
 
 /// A host whose agent runs.

@@ -10,6 +10,7 @@ use std::io;
 use anyhow::{Context, bail, ensure};
 use futures_util::future::join_all;
 use lockstep_arbiter::zookeeper::Sessions;
+use lockstep_hypervisor::console_port::Port;
 use lockstep_hypervisor::control::hold::{Hold, HoldError};
 use lockstep_hypervisor::stop;
 use lockstep_replication::phase::Phase;
@@ -66,7 +67,7 @@ impl Moment {
                 unreachable.insert(name.split('/').next().unwrap_or_default().to_owned());
             }
         }
-        let syncs = Vec::from_iter(writers.values().map(|address| stop::sync(address)));
+        let syncs = Vec::from_iter(writers.iter().map(|(vm, address)| stop::sync(Port::of(vm, address))));
         join_all(syncs).await;
         writers.retain(|_, _| needs_holds);
         Ok(Moment { volumes, writers, unreachable })
@@ -82,7 +83,7 @@ impl Moment {
         let clients: io::Result<Vec<ChainVolume>> = join_all(opened).await.into_iter().collect();
         let clients = clients.map_err(|error| Spoiled(format!("cannot open a volume: {error}")))?;
         snapshot.unheld.clone_from(&self.unreachable);
-        let begun = Vec::from_iter(self.writers.values().map(|address| Hold::begin(address)));
+        let begun = Vec::from_iter(self.writers.iter().map(|(vm, address)| Hold::begin(Port::of(vm, address))));
         let (begun, mut holds) = (join_all(begun).await, Vec::new());
         for (vm, hold) in self.writers.keys().zip(begun) {
             match hold {

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::output::print;
 use tokio::time::{sleep, timeout};
 
@@ -20,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 async fn of(vm: &Vm, timeout: Duration) -> Option<Ipv4Addr> {
     match vm.spec.as_ref()?.is.address()?.ip {
         Some(ip) => Some(ip),
-        None => request::details(&vm.runner()?.control, timeout).await.ok()?.1.address,
+        None => vm.runner()?.port().details(timeout).await.ok()?.1.address,
     }
 }
 

@@ -38,7 +38,10 @@ pub async fn ask(view: &View, patience: Duration) -> Figures {
             (address, status)
         }));
     }
-    asking.join_all().await.into_iter().collect()
+    let mut answers = asking.join_all().await;
+    // If two records name one port, the error stays: the status would also count for the replica that has ended.
+    answers.sort_by_key(|(_, answer)| answer.is_err());
+    answers.into_iter().collect()
 }
 
 /// How long a host may take to answer a status request.

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 
-use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::details::SafeModeCause;
 
 use super::Vm;
@@ -35,7 +34,7 @@ pub(crate) fn explain(vm: &str, cause: Option<&SafeModeCause>) -> (String, Strin
 pub(crate) async fn warn(name: &str, vm: &Vm) {
     let warned = || WARNED.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(runner) = vm.runner().filter(|_| !warned().contains(name))
-        && let Ok((status, details)) = request::details(&runner.control, REPLICA_PATIENCE).await
+        && let Ok((status, details)) = runner.port().details(REPLICA_PATIENCE).await
         && status.safe_mode().is_some()
         && warned().insert(name.into())
     {

@@ -280,13 +280,20 @@ impl Client {
     /// Starts a client; its first event is [`What::Attached`] or [`What::Failed`], after any number of
     /// [`What::Waiting`] and [`What::Unusable`]. Needs a tokio runtime with time and I/O.
     pub fn start(options: Options) -> Result<Client, ClientError> {
+        Self::start_for(None, options)
+    }
+
+    /// The same. With a `vm`, it attaches to no other.
+    #[doc(hidden)]
+    pub fn start_for(vm: Option<&str>, options: Options) -> Result<Client, ClientError> {
         let addresses = options.hosts.borrow().clone();
         if addresses.is_empty() {
             return Err(ClientError::NoAddress);
         }
         let session = Session::new(random_session()?, options.start);
         let (client, Ends { events, typed, safe, takes_eof }) = Client::new();
-        task::spawn(Core { options, addresses, session, events, typed, safe, takes_eof }.run());
+        let vm = vm.map(str::to_owned);
+        task::spawn(Core { options, vm, addresses, session, events, typed, safe, takes_eof }.run());
         Ok(client)
     }
 

@@ -5,7 +5,7 @@
 
 use super::client::Timing;
 use crate::console_port::wire::{self, Attach, Attached, ClientMessage, Purpose, Reader, ServerMessage};
-use crate::console_port::{DialError, open};
+use crate::console_port::{DialError, Port};
 use crate::status::Role;
 use lockstep_os::task;
 use lockstep_transport::Stream;
@@ -43,7 +43,9 @@ pub(super) struct Dials {
     calls: JoinSet<LiveConnection>,
     notes: mpsc::UnboundedReceiver<Note>,
     note: mpsc::UnboundedSender<Note>,
-    /// The first frame of each connection.
+    /// The VM that is expected, if any.
+    vm: Option<String>,
+    /// The frame that attaches the session.
     attach: Vec<u8>,
     timing: Timing,
 }
@@ -51,13 +53,14 @@ pub(super) struct Dials {
 impl Dials {
     /// Calls `addresses` to attach a session. `attach` must stay valid until this is dropped.
     pub fn start<'a>(
+        vm: Option<String>,
         addresses: impl Iterator<Item = &'a String>,
         attach: Attach,
         purpose: Purpose,
         timing: Timing,
     ) -> Self {
         let (note, notes) = mpsc::unbounded_channel();
-        let mut dials = Dials { calls: JoinSet::new(), notes, note, attach: Vec::new(), timing };
+        let mut dials = Dials { calls: JoinSet::new(), notes, note, vm, attach: Vec::new(), timing };
         wire::encode_attach(&attach, purpose, &mut dials.attach);
         addresses.for_each(|address| dials.call(address.clone()));
         dials
@@ -65,7 +68,13 @@ impl Dials {
 
     /// Calls another address.
     pub fn call(&mut self, address: String) {
-        self.calls.spawn(task::any(call(address, self.attach.clone(), self.timing, self.note.clone())));
+        self.calls.spawn(task::any(call(
+            address,
+            self.vm.clone(),
+            self.attach.clone(),
+            self.timing,
+            self.note.clone(),
+        )));
     }
 
     /// The next event. Never completes while there are no calls. Cancellation safe.
@@ -86,11 +95,17 @@ impl Dials {
 }
 
 /// Calls one address until it attaches.
-async fn call(address: String, attach: Vec<u8>, timing: Timing, notes: mpsc::UnboundedSender<Note>) -> LiveConnection {
+async fn call(
+    address: String,
+    vm: Option<String>,
+    attach: Vec<u8>,
+    timing: Timing,
+    notes: mpsc::UnboundedSender<Note>,
+) -> LiveConnection {
     let mut pause = timing.retry_min;
     loop {
         let mut parked = false;
-        match attempt(&address, &attach, timing, &notes, &mut parked).await {
+        match attempt(Port { address: &address, vm: vm.as_deref() }, &attach, timing, &notes, &mut parked).await {
             Ok(link) => return link,
             Err(error) => {
                 let is_final = error.is_final();
@@ -108,13 +123,13 @@ async fn call(address: String, attach: Vec<u8>, timing: Timing, notes: mpsc::Unb
 }
 
 async fn attempt(
-    address: &str,
+    port: Port<'_>,
     attach: &[u8],
     timing: Timing,
     notes: &mpsc::UnboundedSender<Note>,
     parked: &mut bool,
 ) -> Result<LiveConnection, DialError> {
-    let (mut reader, mut writer) = open(address, timing.hello).await?;
+    let (address, (mut reader, mut writer)) = (port.address, port.open(timing.hello).await?);
     let mut out = attach.to_vec();
     let mut patience = timing.hello;
     loop {

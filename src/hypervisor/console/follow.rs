@@ -29,6 +29,8 @@ use tokio::time::{Instant, sleep_until};
 /// The task's state.
 pub(super) struct Core {
     pub(super) options: Options,
+    /// The VM that is expected, if any.
+    pub(super) vm: Option<String>,
     /// The hosts known so far.
     pub(super) addresses: Vec<String>,
     pub(super) session: Session,
@@ -103,8 +105,8 @@ impl Core {
         let limit = if again { self.options.reattach } else { self.options.first_attach };
         let mut problems: BTreeMap<String, HostProblem> =
             self.addresses.iter().map(|address| (address.clone(), HostProblem::NoAnswer)).collect();
-        let mut dials =
-            Dials::start(self.addresses.iter(), self.session.attach(), Purpose::Console, self.options.timing);
+        let (vm, attach) = (self.vm.clone(), self.session.attach());
+        let mut dials = Dials::start(vm, self.addresses.iter(), attach, Purpose::Console, self.options.timing);
         loop {
             let finals = problems.values().filter(|t| matches!(t, HostProblem::Unusable(e) if e.is_final())).count();
             let limit = match finals {
@@ -286,7 +288,9 @@ impl Core {
                         continue;
                     }
                     let others = self.addresses.iter().filter(|&other| *other != address);
-                    dials.get_or_insert_with(|| Dials::start(others, self.session.attach(), Purpose::Console, timing));
+                    dials.get_or_insert_with(|| {
+                        Dials::start(self.vm.clone(), others, self.session.attach(), Purpose::Console, timing)
+                    });
                 }
             }
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::request;
+use crate::console_port::Port;
 use crate::console_port::wire::Command;
 
 /// How long a guest's program may take to end after it was asked to.
@@ -20,27 +20,69 @@ pub struct NotAccepted(String);
 
 /// Exchanges the roles of a pair, and returns the answer.
 pub async fn exchange_roles(addresses: &[String]) -> anyhow::Result<String> {
-    Ok(ask(addresses, Command::Switch, SWITCH_PATIENCE).await?.1)
+    Ports::at(addresses).exchange_roles().await
 }
 
 /// Gives the machine a command, and prints the answer.
 pub async fn tell(addresses: &[String], command: Command, patience: Duration) -> anyhow::Result<()> {
-    let (address, answer) = ask(addresses, command, patience).await?;
-    Ok(crate::output::print(&format!("{address}: {answer}\n"))?)
+    Ports::at(addresses).tell(command, patience).await
 }
 
 /// Asks the hosts in turn until one accepts the command. Returns that host's address, and its answer.
 pub async fn ask(addresses: &[String], command: Command, patience: Duration) -> anyhow::Result<(&str, String)> {
-    let mut refusals = Vec::new();
-    for address in addresses {
-        match request::command(address, command, patience).await {
-            Ok(answer) if answer.accepted => return Ok((address, answer.text)),
-            Ok(answer) => refusals.push(format!("{address}: {}", answer.text)),
-            Err(error) => refusals.push(error.to_string()),
-        }
+    Ports::at(addresses).ask(command, patience).await
+}
+
+/// The console ports of a machine's hosts.
+#[derive(Clone, Copy, Debug)]
+#[doc(hidden)]
+pub struct Ports<'a> {
+    /// `HOST:PORT` of each.
+    pub addresses: &'a [String],
+    /// As [`Port::vm`].
+    pub vm: Option<&'a str>,
+}
+
+impl<'a> Ports<'a> {
+    /// The ports at these addresses, of any VM.
+    pub fn at(addresses: &'a [String]) -> Self {
+        Ports { addresses, vm: None }
     }
-    Err(NotAccepted(refusals.join("; ")).into())
+
+    /// The ports of this VM.
+    pub fn of(vm: &'a str, addresses: &'a [String]) -> Self {
+        Ports { addresses, vm: Some(vm) }
+    }
+
+    /// Each port.
+    pub fn iter(self) -> impl Iterator<Item = Port<'a>> {
+        self.addresses.iter().map(move |address| Port { address, vm: self.vm })
+    }
+
+    /// Like [`exchange_roles`].
+    pub async fn exchange_roles(self) -> anyhow::Result<String> {
+        Ok(self.ask(Command::Switch, SWITCH_PATIENCE).await?.1)
+    }
+
+    /// Like [`tell`].
+    pub async fn tell(self, command: Command, patience: Duration) -> anyhow::Result<()> {
+        let (address, answer) = self.ask(command, patience).await?;
+        Ok(crate::output::print(&format!("{address}: {answer}\n"))?)
+    }
+
+    /// Like [`ask`].
+    pub async fn ask(self, command: Command, patience: Duration) -> anyhow::Result<(&'a str, String)> {
+        let mut refusals = Vec::new();
+        for address in self.addresses {
+            match (Port { address, vm: self.vm }).command(command, patience).await {
+                Ok(answer) if answer.accepted => return Ok((address, answer.text)),
+                Ok(answer) => refusals.push(format!("{address}: {}", answer.text)),
+                Err(error) => refusals.push(error.to_string()),
+            }
+        }
+        Err(NotAccepted(refusals.join("; ")).into())
+    }
 }
 
 #[doc(hidden)]
-pub use crate::stop::{begin_stop, stop_at, stop_named};
+pub use crate::stop::{begin_stop, stop_at};

@@ -11,7 +11,7 @@ use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::time::timeout;
 
 use crate::console_port::wire::{Answer, Reader, ServerMessage, encode_hold};
-use crate::console_port::{DialError, open};
+use crate::console_port::{DialError, Port};
 
 /// The maximum duration of a hold. A stop waits longer for a disk that makes no progress.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,8 +44,8 @@ pub struct Hold {
 
 impl Hold {
     /// Returns when the host at this console port has stopped writing.
-    pub async fn begin(address: &str) -> Result<Self, HoldError> {
-        let (reader, writer) = open(address, TIMEOUT).await?;
+    pub async fn begin(port: Port<'_>) -> Result<Self, HoldError> {
+        let (reader, writer) = port.open(TIMEOUT).await?;
         let mut hold = Hold { reader, writer };
         hold.exchange().await.map(|()| hold)
     }

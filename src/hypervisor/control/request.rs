@@ -1,7 +1,7 @@
 //! Requests to a host: its status (once or repeatedly), a command for its machine, or a snapshot of the machine.
 
 use crate::console_port::wire::{Answer, ClientMessage, Command, Reader, ServerMessage};
-use crate::console_port::{DialError, open};
+use crate::console_port::{DialError, Port, exchange, status_json};
 use crate::status::Status;
 use crate::status::details::Details;
 use lockstep_machine::log::frame::{Frame, FrameKind};
@@ -9,7 +9,7 @@ use lockstep_transport::Stream;
 use serde::de::DeserializeOwned;
 use std::io::ErrorKind;
 use std::time::Duration;
-use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
+use tokio::io::{ReadHalf, WriteHalf};
 use tokio::time::timeout;
 
 /// Why a host did not answer.
@@ -43,25 +43,18 @@ pub enum RequestErrorKind {
 
 /// The status of the host at `address`.
 pub async fn status(address: &str, patience: Duration) -> Result<Status, RequestError> {
-    parse(request(address, patience, ClientMessage::StatusRequest, status_json).await, address)
+    Port::at(address).status(patience).await
 }
 
 /// The same, with its details.
 #[doc(hidden)]
 pub async fn details(address: &str, patience: Duration) -> Result<(Status, Details), RequestError> {
-    let json = request(address, patience, ClientMessage::StatusRequest, status_json).await;
-    let json = json.map_err(|why| RequestError { address: address.into(), why: why.into() })?;
-    Ok((parse(Ok(json.clone()), address)?, parse(Ok(json), address)?))
+    Port::at(address).details(patience).await
 }
 
 /// Sends `command` to the host at `address` and returns the answer. For a snapshot, use [`snapshot`].
 pub async fn command(address: &str, command: Command, patience: Duration) -> Result<Answer, RequestError> {
-    request(address, patience, ClientMessage::Control(command), |message| match message {
-        ServerMessage::Answer(answer) => Some(answer),
-        _ => None,
-    })
-    .await
-    .map_err(|why| RequestError { address: address.into(), why: why.into() })
+    Port::at(address).command(command, patience).await
 }
 
 /// Asks the host at `address` for a snapshot. Calls `frame` for each frame, with the parsed frame and its bytes; the
@@ -69,31 +62,79 @@ pub async fn command(address: &str, command: Command, patience: Duration) -> Res
 pub async fn snapshot(
     address: &str,
     patience: Duration,
-    mut frame: impl FnMut(Frame<'_>, &[u8]) -> std::io::Result<()>,
+    frame: impl FnMut(Frame<'_>, &[u8]) -> std::io::Result<()>,
 ) -> Result<Answer, RequestError> {
-    let all = async {
-        let (mut reader, mut writer) = open(address, patience).await?;
-        let answer = timeout(
-            patience,
-            exchange(&mut reader, &mut writer, ClientMessage::Control(Command::Snapshot), |message| match message {
-                ServerMessage::Answer(answer) => Some(answer),
-                _ => None,
-            }),
-        );
-        let answer = answer.await.map_err(|_| DialError::Silent)??;
-        let mut last = !answer.accepted;
-        while !last {
-            let next = timeout(patience, reader.frame()).await.map_err(|_| DialError::Silent)??;
-            let (parsed, whole) = next.ok_or(DialError::Closed)?;
-            if !matches!(parsed.kind, FrameKind::Transfer | FrameKind::Chunk | FrameKind::State | FrameKind::Close) {
-                return Err(DialError::NotLockstep);
+    Port::at(address).snapshot(patience, frame).await
+}
+
+impl Port<'_> {
+    /// Like [`status`].
+    pub async fn status(self, patience: Duration) -> Result<Status, RequestError> {
+        parse(self.status_json(patience).await, self.address)
+    }
+
+    /// Like [`details`].
+    pub async fn details(self, patience: Duration) -> Result<(Status, Details), RequestError> {
+        let json = self.status_json(patience).await.map_err(|why| self.failed(why))?;
+        Ok((parse(Ok(json.clone()), self.address)?, parse(Ok(json), self.address)?))
+    }
+
+    /// Like [`command`].
+    pub async fn command(self, command: Command, patience: Duration) -> Result<Answer, RequestError> {
+        self.request(patience, ClientMessage::Control(command), answer).await.map_err(|why| self.failed(why))
+    }
+
+    /// Like [`snapshot`].
+    pub async fn snapshot(
+        self,
+        patience: Duration,
+        mut frame: impl FnMut(Frame<'_>, &[u8]) -> std::io::Result<()>,
+    ) -> Result<Answer, RequestError> {
+        let all = async {
+            let (mut reader, mut writer) = self.open(patience).await?;
+            let answer = timeout(
+                patience,
+                exchange(&mut reader, &mut writer, ClientMessage::Control(Command::Snapshot), answer),
+            );
+            let answer = answer.await.map_err(|_| DialError::Silent)??;
+            let mut last = !answer.accepted;
+            while !last {
+                let next = timeout(patience, reader.frame()).await.map_err(|_| DialError::Silent)??;
+                let (parsed, whole) = next.ok_or(DialError::Closed)?;
+                if !matches!(parsed.kind, FrameKind::Transfer | FrameKind::Chunk | FrameKind::State | FrameKind::Close)
+                {
+                    return Err(DialError::NotLockstep);
+                }
+                last = parsed.kind == FrameKind::Close;
+                frame(parsed, whole)?;
             }
-            last = parsed.kind == FrameKind::Close;
-            frame(parsed, whole)?;
-        }
-        Ok(answer)
-    };
-    all.await.map_err(|why: DialError| RequestError { address: address.into(), why: why.into() })
+            Ok(answer)
+        };
+        all.await.map_err(|why| self.failed(why))
+    }
+
+    /// A status names its VM, so one request is enough.
+    async fn status_json(self, patience: Duration) -> Result<Vec<u8>, DialError> {
+        let json = Port::at(self.address).request(patience, ClientMessage::StatusRequest, status_json).await?;
+        self.check(&json).map(|()| json)
+    }
+
+    async fn request<T>(
+        self,
+        patience: Duration,
+        message: ClientMessage<'_>,
+        answer: impl Fn(ServerMessage<'_>) -> Option<T>,
+    ) -> Result<T, DialError> {
+        let all = async {
+            let (mut reader, mut writer) = self.open(patience).await?;
+            exchange(&mut reader, &mut writer, message, answer).await
+        };
+        timeout(patience, all).await.map_err(|_| DialError::Silent)?
+    }
+
+    fn failed(self, why: DialError) -> RequestError {
+        RequestError { address: self.address.into(), why: why.into() }
+    }
 }
 
 /// A connection over which a host's status is read repeatedly.
@@ -107,8 +148,7 @@ pub struct Watch {
 impl Watch {
     /// Connects to the host at `address`.
     pub async fn connect(address: &str, patience: Duration) -> Result<Self, RequestError> {
-        let (reader, writer) =
-            open(address, patience).await.map_err(|why| RequestError { address: address.into(), why: why.into() })?;
+        let (reader, writer) = Port::at(address).open(patience).await.map_err(|why| Port::at(address).failed(why))?;
         Ok(Watch { address: address.into(), reader, writer, patience })
     }
 
@@ -120,9 +160,9 @@ impl Watch {
     }
 }
 
-fn status_json(message: ServerMessage<'_>) -> Option<Vec<u8>> {
+fn answer(message: ServerMessage<'_>) -> Option<Answer> {
     match message {
-        ServerMessage::Status(json) => Some(json.to_vec()),
+        ServerMessage::Answer(answer) => Some(answer),
         _ => None,
     }
 }
@@ -131,35 +171,4 @@ fn parse<T: DeserializeOwned>(json: Result<Vec<u8>, DialError>, address: &str) -
     json.map_err(RequestErrorKind::Dial)
         .and_then(|json| serde_json::from_slice(&json).map_err(RequestErrorKind::Status))
         .map_err(|why| RequestError { address: address.into(), why })
-}
-
-async fn request<T>(
-    address: &str,
-    patience: Duration,
-    message: ClientMessage<'_>,
-    answer: impl Fn(ServerMessage<'_>) -> Option<T>,
-) -> Result<T, DialError> {
-    let all = async {
-        let (mut reader, mut writer) = open(address, patience).await?;
-        exchange(&mut reader, &mut writer, message, answer).await
-    };
-    timeout(patience, all).await.map_err(|_| DialError::Silent)?
-}
-
-async fn exchange<T>(
-    reader: &mut Reader<ReadHalf<Stream>>,
-    writer: &mut WriteHalf<Stream>,
-    message: ClientMessage<'_>,
-    answer: impl Fn(ServerMessage<'_>) -> Option<T>,
-) -> Result<T, DialError> {
-    let mut out = Vec::new();
-    message.encode(&mut out);
-    writer.write_all(&out).await?;
-    loop {
-        match reader.server_message().await?.ok_or(DialError::Closed)? {
-            ServerMessage::KeepAlive => {}
-            ServerMessage::Refused(refusal) => return Err(DialError::Refused(refusal)),
-            message => return answer(message).ok_or(DialError::NotLockstep),
-        }
-    }
 }

@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
+use lockstep_cluster::admin::lookup::Access;
 use lockstep_cluster::state::consoles::Consoles;
 use lockstep_hypervisor::console::client::{Client, ClientError, Event, Keyboard, Options, Timing, What};
 use lockstep_hypervisor::console::end_key::EndKey;
@@ -141,9 +142,10 @@ fn local_args(address: String) -> ConsoleArgs {
 }
 
 async fn attach(args: &ConsoleArgs, local: bool) -> anyhow::Result<ExitCode> {
-    let options = args.options(args.hosts.follow().await?);
+    let target = args.hosts.find(Access::Control).await?;
+    let options = args.options(target.follow().await?);
     let address = options.hosts.borrow().first().filter(|_| local).cloned();
-    attached(args, Client::start(options)?, address).await
+    attached(args, Client::start_for(target.registered_name(), options)?, address).await
 }
 
 /// Shows output and sends input until the guest ends or the user leaves. With the address of a `local` machine, it also

@@ -77,7 +77,8 @@ pub fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
             !showing.needs_times(),
             "--timestamps and --since are for a VM that agents boot, or of `run -d`: only they store times"
         );
-        let (mut console, pieces) = ConsoleOutput::attach(hosts, showing.tail.unwrap_or(usize::MAX)).await?;
+        let lines = showing.tail.unwrap_or(usize::MAX);
+        let (mut console, pieces) = ConsoleOutput::attach_to(target.registered_name(), hosts, lines).await?;
         let mut printer = Printer::new(&showing);
         printer.print(pieces, None)?;
         while showing.follows

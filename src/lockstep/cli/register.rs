@@ -6,7 +6,9 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use lockstep_arbiter::ensemble::despite_election;
 use lockstep_arbiter::{Claim, Verdict};
-use lockstep_hypervisor::control::request;
+use lockstep_cluster::admin::lookup::Access;
+use lockstep_hypervisor::console_port::Port;
+use lockstep_hypervisor::control::commands::Ports;
 use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::status::{RegisterStatus, Status};
 use tokio::time::{Instant, sleep};
@@ -41,15 +43,16 @@ fn register_of(status: &Status) -> RegisterStatus {
 pub fn run(args: RegisterArgs) -> anyhow::Result<ExitCode> {
     runtime()?.block_on(async {
         let uri = args.hosts.arbiter()?;
-        let addresses = args.hosts.addresses().await?;
+        let target = args.hosts.find(Access::Control).await?;
+        let ports = Ports { addresses: &target.addresses().await?, vm: target.registered_name() };
         let mut lost: Option<(String, Claim)> = None;
-        for address in &addresses {
-            let status = request::status(address, PATIENCE).await?;
+        for port @ Port { address, .. } in ports.iter() {
+            let status = port.status(PATIENCE).await?;
             let RegisterStatus::Gone { expected: generation, held: None } = register_of(&status) else {
                 bail!("{address}: {}: the register is not lost", register_of(&status));
             };
             let host = u64::from_str_radix(&status.process, 16).context("cannot identify its process")?;
-            let control = Some(address.clone());
+            let control = Some(address.into());
             let claim = Claim { generation, host, host_name: status.host, shared_with: None, control };
             let (vm, first) = lost.get_or_insert_with(|| (status.vm.clone(), claim));
             if (&*vm, first.generation) != (&status.vm, generation) {
@@ -71,9 +74,9 @@ pub fn run(args: RegisterArgs) -> anyhow::Result<ExitCode> {
             );
         }
         let until = Instant::now() + SEEN_WITHIN;
-        for address in &addresses {
+        for port @ Port { address, .. } in ports.iter() {
             // If a host has lost its partner, it now continues, or ends if the partner has won the VM.
-            while let Ok(status) = request::status(address, PATIENCE).await {
+            while let Ok(status) = port.status(PATIENCE).await {
                 match register_of(&status) {
                     RegisterStatus::Held | RegisterStatus::Taken { .. } => break,
                     RegisterStatus::Gone { .. } | RegisterStatus::Unknown if Instant::now() < until => {}

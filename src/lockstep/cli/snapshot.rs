@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{bail, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
 use lockstep_cluster::admin::lookup::Access;
-use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::console_port::Port;
 use lockstep_hypervisor::files::replace;
 use lockstep_hypervisor::migration::chunk::{ChunkError, Part, Unpacker};
 use lockstep_hypervisor::process::{self, runtime};
@@ -44,9 +44,13 @@ const PATIENCE: Duration = Duration::from_secs(30);
 pub fn run(args: SnapshotArgs) -> anyhow::Result<ExitCode> {
     args.overwrite.check(&args.file)?;
     ensure!(!args.address.contains(','), "name only the host that runs the guest");
-    let find = async { args.lookup.scope().find(&args.address, Access::Read).await?.addresses().await };
-    let hosts = runtime()?.block_on(find)?;
-    let Taken { bytes, entries, disk } = replace(&args.file, |out| take(&hosts[0], out))?;
+    let find = async {
+        let target = args.lookup.scope().find(&args.address, Access::Read).await?;
+        anyhow::Ok((target.addresses().await?, target))
+    };
+    let (hosts, target) = runtime()?.block_on(find)?;
+    let port = Port { address: &hosts[0], vm: target.registered_name() };
+    let Taken { bytes, entries, disk } = replace(&args.file, |out| take(port, out))?;
     if disk {
         note!(
             "the guest has a disk, whose contents are not in the snapshot: copy the image now, and use the copy with \
@@ -63,7 +67,7 @@ struct Taken {
     disk: bool,
 }
 
-fn take(address: &str, mut out: &File) -> anyhow::Result<Taken> {
+fn take(port: Port<'_>, mut out: &File) -> anyhow::Result<Taken> {
     let bar = if std::io::stderr().is_terminal() {
         ProgressBar::new(0)
             .with_style(ProgressStyle::with_template("{wide_bar} {bytes}/{total_bytes} of memory {eta}")?)
@@ -99,11 +103,11 @@ fn take(address: &str, mut out: &File) -> anyhow::Result<Taken> {
     };
     let answer = runtime()?.block_on(async {
         tokio::select! {
-            answer = request::snapshot(address, PATIENCE, write) => Ok(answer?),
+            answer = port.snapshot(PATIENCE, write) => Ok(answer?),
             _ = process::signalled() => bail!("stopped before the snapshot was complete"),
         }
     })?;
     bar.finish_and_clear();
-    anyhow::ensure!(answer.accepted, "{address}: {}", answer.text);
+    anyhow::ensure!(answer.accepted, "{}: {}", port.address, answer.text);
     Ok(taken)
 }

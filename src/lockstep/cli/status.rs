@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use lockstep_cluster::admin::lookup::Access;
-use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::console_port::Port;
 use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::status::address::AddressFault;
 use lockstep_hypervisor::status::space::{GuestMemory, Shortage, VolumeInodes};
@@ -82,7 +82,7 @@ pub fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
             None => args.hosts.find(Access::Read).await?,
         };
         // If the VM is given by its name, the list may contain a host that was lost a moment ago.
-        let named = target.registered_name().is_some();
+        let vm = target.registered_name();
         let consoles = target.follow().await?;
         loop {
             ticks.tick().await;
@@ -90,7 +90,7 @@ pub fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
             let (mut failed, mut answered) = (None, false);
             let addresses = consoles.borrow().clone();
             for address in &addresses {
-                let status = request::details(address, PATIENCE).await.map(|(status, details)| Shown {
+                let status = Port { address, vm }.details(PATIENCE).await.map(|(status, details)| Shown {
                     status,
                     backend: details.backend,
                     guest_memory: details.guest_memory,
@@ -126,7 +126,7 @@ pub fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
             }
             out.flush()?;
             match failed {
-                Some(error) if named && answered => note!("{error}"),
+                Some(error) if vm.is_some() && answered => note!("{error}"),
                 Some(error) => return Err(error.into()),
                 None => {}
             }

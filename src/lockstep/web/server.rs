@@ -18,7 +18,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use lockstep_arbiter::names::unescape;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::operations::lifecycle;
-use lockstep_hypervisor::control::commands;
+use lockstep_hypervisor::control::commands::Ports;
 use lockstep_os::task;
 use lockstep_transport::accept::Acceptor;
 use serde_json::{Value, json};
@@ -220,8 +220,8 @@ async fn route(site: &Content, method: &Method, path: &str, may_act: bool) -> Re
                 return Err((StatusCode::NOT_FOUND, format!("no host runs a VM `{vm}`")));
             }
             let done = match action {
-                "switch" => commands::exchange_roles(&consoles).await,
-                _ => commands::begin_stop(consoles).await,
+                "switch" => Ports::of(vm, &consoles).exchange_roles().await,
+                _ => Ports::of(vm, &consoles).begin_stop().await,
             };
             let text = done.map_err(|error| (StatusCode::CONFLICT, format!("{error:#}")))?;
             json_with(ok, &json!({ "text": text }))

@@ -266,7 +266,7 @@ impl Data {
             }
             let consoles: Vec<String> = vm.sides.iter().map(|replica| replica.control.clone()).collect();
             anyhow::ensure!(vm.runner().is_some(), "no host runs it");
-            Ok(ConsoleOutput::attach(watch::channel(consoles).1, lines).await?.1)
+            Ok(ConsoleOutput::attach_to(Some(name), watch::channel(consoles).1, lines).await?.1)
         };
         let parts = async {
             let read = timeout(LOG_PATIENCE, read).await.unwrap_or_else(|_| Err(anyhow!("its hosts do not answer")));

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use lockstep_hypervisor::control::commands::Ports;
 use lockstep_hypervisor::control::local_vms;
 use lockstep_hypervisor::process::DEADLINE;
-use lockstep_hypervisor::stop::stop_named;
 use tokio::time::{Instant, sleep};
 
 use crate::local_system::runs::{Record, RunDirectory};
@@ -136,7 +136,7 @@ impl Run {
         if self.state == State::Ended {
             return Ok(lockstep_hypervisor::output::print(&format!("{}: it has ended already\n", self.label()))?);
         }
-        stop_named(shown, &[self.console()?], grace).await?;
+        Ports::at(&[self.console()?]).stop(shown, grace).await?;
         if !self.ends_within(DEADLINE).await {
             note!("the process of `{}` has not ended yet", self.label());
         }

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_hypervisor::control::commands::PATIENCE;
+use lockstep_hypervisor::control::commands::{PATIENCE, Ports};
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::Role;
-use lockstep_hypervisor::stop::stop_at;
 
 use super::{Access, Scope, Target};
 use crate::operations::orders::Managed;
@@ -39,7 +38,9 @@ impl Scope {
                 run.stop(Some(run.label()), grace).await?;
             }
             Target::Run(run) => run.stop(None, grace).await?,
-            Target::Registered { .. } | Target::Ports(_) => stop_at(&target.addresses().await?, grace).await?,
+            Target::Registered { .. } | Target::Ports(_) => {
+                Ports { addresses: &target.addresses().await?, vm: target.registered_name() }.stop(None, grace).await?;
+            }
         }
         Ok(ExitCode::SUCCESS)
     }

@@ -103,7 +103,7 @@ pub enum Effect {
     /// Create the parent nodes for later writes.
     Prepare,
     /// Ask the replica at this console port what its guest needs of other hosts.
-    AskNeeds { control: String },
+    AskNeeds { vm: String, control: String },
     /// Write a placement, if the reservations of its new hosts still have these versions.
     Place { place: Box<Place>, reservations: BTreeMap<String, Option<i32>> },
     /// Write the event of a VM that was lost, because none of its own processes is left to do so.

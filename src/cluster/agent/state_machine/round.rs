@@ -75,7 +75,9 @@ impl Agent {
             Task::Survey { .. } => return Some(Effect::Survey(self.view.clone())),
             Task::Prepare => return Some(Effect::Prepare),
             Task::Observe => self.observe(now_ns),
-            Task::AskNeeds { control, .. } => return Some(Effect::AskNeeds { control: control.clone() }),
+            Task::AskNeeds { vm, control } => {
+                return Some(Effect::AskNeeds { vm: vm.clone(), control: control.clone() });
+            }
             Task::Decide => self.decide(),
             Task::Place(place) => {
                 let version = |host: &String| (host.clone(), self.round.reservations.get(host).copied());

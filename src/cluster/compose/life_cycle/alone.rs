@@ -7,8 +7,7 @@ use async_trait::async_trait;
 use lockstep_abi::exec::pod::SIGNAL;
 use lockstep_compose::Condition;
 use lockstep_hypervisor::console_port::wire::Command;
-use lockstep_hypervisor::control::commands::ask;
-use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::control::commands::Ports;
 use lockstep_hypervisor::process::GRACE;
 use lockstep_hypervisor::status::Health;
 use nix::libc::{SIGKILL, SIGSTOP};
@@ -60,7 +59,7 @@ impl Inspect for Alone<'_> {
         let Some(runner) = state.runner().filter(|_| condition != Condition::CompletedSuccessfully) else {
             return Ok(false);
         };
-        let Ok(status) = request::status(&runner.control, REPLICA_PATIENCE).await else { return Ok(false) };
+        let Ok(status) = runner.port().status(REPLICA_PATIENCE).await else { return Ok(false) };
         match (condition, status.health) {
             (Condition::Healthy, Some(Health::Unhealthy)) => {
                 bail!("`{}` is unhealthy ({COMPOSE} logs)", self.vm)
@@ -101,7 +100,7 @@ impl LifeCycle for Alone<'_> {
         let kill = async {
             let consoles = self.stack.managed.consoles(self.vm).await?;
             send(SIGSTOP).await?;
-            ask(&consoles, Command::PowerButton, GRACE).await?;
+            Ports::of(self.vm, &consoles).ask(Command::PowerButton, GRACE).await?;
             send(SIGKILL).await
         };
         if matches!(tokio::time::timeout(GRACE, kill).await, Ok(Ok(_))) { GRACE } else { LEAST_GRACE }

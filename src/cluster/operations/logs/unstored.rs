@@ -5,7 +5,6 @@ use std::io;
 use std::time::Duration;
 
 use lockstep_hypervisor::console::stored::Piece;
-use lockstep_hypervisor::control::request;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -19,6 +18,7 @@ const PATIENCE: Duration = Duration::from_secs(15);
 /// The console of the replica that runs a VM.
 #[derive(Clone, Debug)]
 pub(super) struct Unstored {
+    vm: String,
     control: String,
     /// The boot and the position at which its output ended when it was asked.
     pub end: (u64, u64),
@@ -29,9 +29,9 @@ pub(super) struct Unstored {
 impl Unstored {
     /// Asks the replica. `None`: it has ended, or is of a release that does not tell.
     pub async fn of(runner: &Replica) -> Result<Option<Self>, String> {
-        match request::details(&runner.control, LIST_PATIENCE).await {
-            // Another VM's process may have the port by now.
-            Ok((status, details)) => Ok(details.storing.filter(|_| status.vm == runner.vm).map(|storing| Unstored {
+        match runner.port().details(LIST_PATIENCE).await {
+            Ok((status, details)) => Ok(details.storing.map(|storing| Unstored {
+                vm: runner.vm.clone(),
                 control: runner.control.clone(),
                 end: (storing.boot, status.console.released_bytes),
                 is_stuck: storing.is_stuck,
@@ -44,8 +44,8 @@ impl Unstored {
     /// What it has after this boot and position.
     pub async fn after(&self, (boot, end): (u64, u64)) -> io::Result<Vec<Piece>> {
         let consoles = watch::channel(vec![self.control.clone()]).1;
-        let read =
-            timeout(PATIENCE, ConsoleOutput::attach_at(consoles, if boot == self.end.0 { end } else { 0 })).await;
+        let position = if boot == self.end.0 { end } else { 0 };
+        let read = timeout(PATIENCE, ConsoleOutput::attach_at(Some(&self.vm), consoles, position)).await;
         let (_, pieces) = read.map_err(anyhow::Error::from).flatten().map_err(|error| {
             io::Error::other(format!("no agent has the newest output, and the console does not give it: {error:#}"))
         })?;

@@ -1,7 +1,6 @@
 //! What the agents can take over of a VM that was started by hand.
 
 use anyhow::{Context, ensure};
-use lockstep_hypervisor::control::request;
 
 use crate::spec::{Card, Spec};
 use crate::state::Vm;
@@ -17,7 +16,7 @@ pub(super) struct StartedByHand {
 impl StartedByHand {
     pub async fn ask(vm: &Vm) -> anyhow::Result<Self> {
         let replica = vm.runner().or_else(|| vm.sides.first()).context("no host runs it")?;
-        let status = request::details(&replica.control, REPLICA_PATIENCE).await;
+        let status = replica.port().details(REPLICA_PATIENCE).await;
         let (status, details) = status.context("cannot ask the host that runs it for its settings")?;
         ensure!(details.address.is_none(), "agents cannot adopt a VM with --address: stop it, and let them boot it");
         let memory_mib = status.memory_mib.or(replica.memory_mib).context("its memory is not known yet")?;

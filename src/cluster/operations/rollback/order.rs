@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use futures_util::future::join_all;
-use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::output::print;
 use lockstep_hypervisor::output::wait::Wait;
 use lockstep_hypervisor::process::{GRACE, signalled};
@@ -61,7 +60,7 @@ async fn await_health(managed: &Managed, name: &str) -> anyhow::Result<()> {
     wait.set(Some(format!("`{name}` to become healthy")));
     while let Some(runner) = managed.vm(&*managed.view()?, name)?.runner().cloned() {
         // A guest that still boots has no health yet. Nor has a pod whose checked services are stopped.
-        if let Ok((status, details)) = request::details(&runner.control, REPLICA_PATIENCE).await
+        if let Ok((status, details)) = runner.port().details(REPLICA_PATIENCE).await
             && status.health.map_or(!details.services.is_empty(), |health| health != Health::Starting)
         {
             break;

@@ -126,6 +126,18 @@ impl Process {
         wishes: watch::Receiver<Wishes>,
         patience: Duration,
     ) -> Result<Self, ExecError> {
+        Self::start_in(None, hosts, fields, wishes, patience)
+    }
+
+    /// The same. With a `vm`, the process starts in no other.
+    #[doc(hidden)]
+    pub fn start_in<'a>(
+        vm: Option<&str>,
+        hosts: watch::Receiver<Vec<String>>,
+        fields: impl IntoIterator<Item = (u8, &'a [u8])>,
+        wishes: watch::Receiver<Wishes>,
+        patience: Duration,
+    ) -> Result<Self, ExecError> {
         let mut setup = Vec::new();
         for (letter, value) in fields {
             setup.extend([&[letter], value, &[0]].concat());
@@ -148,8 +160,9 @@ impl Process {
         let ((input, typed), (shown, output), (opened, is_open)) =
             (mpsc::channel(4), mpsc::channel(4), watch::channel(false));
         let source = Source { first: first.into_iter(), typed: Some(typed) };
-        let session = Session::new(session);
-        let follower = Follower { hosts, peers: Vec::new(), attach, patience, session, source, shown, opened, wishes };
+        let (vm, session) = (vm.map(str::to_owned), Session::new(session));
+        let follower =
+            Follower { vm, hosts, peers: Vec::new(), attach, patience, session, source, shown, opened, wishes };
         Ok(Process { input: Input(input), output, is_open, task: task::spawn(follower.run()) })
     }
 }
@@ -175,6 +188,8 @@ impl Source {
 }
 
 struct Follower {
+    /// The VM that is expected, if any.
+    vm: Option<String>,
     hosts: watch::Receiver<Vec<String>>,
     /// The console ports that hosts have named.
     peers: Vec<String>,
@@ -219,7 +234,7 @@ impl Follower {
     /// Calls all hosts, until one is live.
     async fn search(&mut self, limit: Duration) -> Result<LiveConnection, ClientError> {
         self.attach.search += 1;
-        let mut dials = Dials::start([].iter(), self.attach, Purpose::Exec, Timing::default());
+        let mut dials = Dials::start(self.vm.clone(), [].iter(), self.attach, Purpose::Exec, Timing::default());
         let (mut problems, deadline) = (BTreeMap::new(), Instant::now() + limit);
         loop {
             for address in self.hosts.borrow_and_update().iter().chain(&self.peers) {

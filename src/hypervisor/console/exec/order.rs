@@ -47,12 +47,17 @@ impl Drop for AbortOnDrop {
 }
 
 impl Order<'_> {
-    /// Returns the answer of the guest at these console ports. It must take the order `within` this time.
-    pub async fn give(self, hosts: watch::Receiver<Vec<String>>, within: Duration) -> Result<String, OrderError> {
+    /// Returns the answer of the guest of `vm` at these console ports. It must take the order `within` this time.
+    pub async fn give(
+        self,
+        vm: Option<&str>,
+        hosts: watch::Receiver<Vec<String>>,
+        within: Duration,
+    ) -> Result<String, OrderError> {
         let (argument, (_wish, wishes)) = (self.argument.to_string(), watch::channel(Wishes::default()));
         let mut fields = vec![(field::ORDER, self.verb.as_bytes()), (field::ARGUMENT, argument.as_bytes())];
         fields.extend((!self.container.is_empty()).then_some((field::CONTAINER, self.container.as_bytes())));
-        let Process { mut output, mut is_open, task, .. } = Process::start(hosts, fields, wishes, HOST_TIMEOUT)?;
+        let Process { mut output, mut is_open, task, .. } = Process::start_in(vm, hosts, fields, wishes, HOST_TIMEOUT)?;
         let _abort = AbortOnDrop(task.abort_handle());
         if timeout(within, is_open.changed()).await.is_err() {
             return Err(OrderError::Silent);

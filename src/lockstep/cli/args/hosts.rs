@@ -8,7 +8,7 @@ use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::admin::lookup::{Access, Scope, Target};
 use lockstep_cluster::state::consoles::Consoles;
 use lockstep_hypervisor::console_port::wire::Command;
-use lockstep_hypervisor::control::commands::tell;
+use lockstep_hypervisor::control::commands::Ports;
 use lockstep_hypervisor::control::local_vms;
 use lockstep_hypervisor::process::runtime;
 
@@ -130,6 +130,9 @@ impl Hosts {
 
 /// Gives the machine a command, and prints the answer.
 pub fn operate(hosts: &Hosts, command: Command, patience: Duration) -> anyhow::Result<ExitCode> {
-    runtime()?.block_on(async { tell(&hosts.addresses().await?, command, patience).await })?;
+    runtime()?.block_on(async {
+        let target = hosts.find(Access::Control).await?;
+        Ports { addresses: &target.addresses().await?, vm: target.registered_name() }.tell(command, patience).await
+    })?;
     Ok(ExitCode::SUCCESS)
 }

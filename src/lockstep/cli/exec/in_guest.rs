@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use lockstep_abi::exec::field;
+use lockstep_cluster::admin::lookup::Access;
 use lockstep_hypervisor::console::exec::client::{ExecError, Input, Output, Process, Wishes};
 use lockstep_hypervisor::console::terminal::{self, RawMode};
 use lockstep_hypervisor::output::wait::Wait;
@@ -67,10 +68,12 @@ pub fn run(
     runtime()?.block_on(async {
         let mut resized = signal(SignalKind::window_change()).context("cannot catch signals")?;
         let (wish, wishes) = watch::channel(Wishes { window: terminal::size(), hang_up: false });
-        let (hosts, patience) = (hosts.follow().await?, Duration::from_secs(patience.give_up));
+        let target = hosts.find(Access::Control).await?;
+        let (hosts, patience) = (target.follow().await?, Duration::from_secs(patience.give_up));
         let mut signals = Signals::catch()?;
         let fields = request.fields.iter().map(|(letter, value)| (*letter, value.as_slice()));
-        let Process { input, output, mut is_open, task } = Process::start(hosts, fields, wishes, patience)?;
+        let Process { input, output, mut is_open, task } =
+            Process::start_in(target.registered_name(), hosts, fields, wishes, patience)?;
         let (done, mut worked) = oneshot::channel();
         std::thread::Builder::new().spawn(move || done.send(work(input, output))).context("cannot start a thread")?;
         let (mut raw_mode, mut wait) = (None, Wait::default());
