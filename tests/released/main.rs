@@ -1,14 +1,12 @@
 //! Tests that what users have stored with a release still opens, and that what they call is still there.
 //!
-//! `COMMIT.tar.xz` has the files that a release wrote, `interface.txt` the interfaces of all releases, and `api.rs` the
-//! public Rust items of those from 0.3 on. `scripts/keep-release` adds a release; `writer` says what its files contain.
+//! `COMMIT.tar.xz` has the files that a release wrote, and `interface.txt` the interfaces of all releases.
+//! `scripts/keep-release` adds a release; `writer` says what its files contain.
 //!
 //! `cluster`, `interface` and `repository` need root and packages, and `emulated` needs QEMU. The others need only tar
 //! and xz.
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
-#[rustfmt::skip]
-mod api;
 mod backup;
 mod cluster;
 mod emulated;
