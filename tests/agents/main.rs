@@ -6,6 +6,7 @@ mod agent_simulator;
 mod agents;
 mod liveness;
 mod one_fault;
+mod overload;
 mod room;
 mod saving;
 mod switching;

@@ -38,7 +38,7 @@ impl Driver {
             Effect::Renew => self.following.renew(),
             Effect::Survey(view) => return reply(Reply::Survey(Box::new(self.survey(view)))),
             Effect::Prepare => return reply(committed("", self.writer().prepare().await.map(|()| Written::Done))),
-            Effect::AskNeeds { vm, control } => return reply(Reply::Needs(Self::needs(Port::of(&vm, &control)).await)),
+            Effect::AskNeeds(consoles) => return reply(Reply::Needs(Self::needs(consoles).await)),
             Effect::Place { place, reservations } => {
                 return reply(committed(&place.vm, write(&self.writer(), &place, &reservations).await));
             }

@@ -1,5 +1,6 @@
 //! Gathers the facts from which [`processors`](crate::scheduling::processors) decides which hosts can share a VM.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -22,9 +23,13 @@ use crate::state::View;
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Driver {
-    /// What the guest of the replica at this console port needs of other hosts.
-    pub(super) async fn needs(port: Port<'_>) -> Option<PairStatus> {
-        port.details(ANSWER_TIMEOUT).await.ok().map(|(_, details)| details.pair)
+    /// What guests need of other hosts, as far as the replicas at these console ports answer. Both are by VM.
+    pub(super) async fn needs(consoles: BTreeMap<String, String>) -> BTreeMap<String, PairStatus> {
+        let ask = async |(vm, control): (String, String)| {
+            let (_, details) = Port::of(&vm, &control).details(ANSWER_TIMEOUT).await.ok()?;
+            Some((vm, details.pair))
+        };
+        join_all(consoles.into_iter().map(ask)).await.into_iter().flatten().collect()
     }
 
     /// This host as the other agents see it.

@@ -12,10 +12,14 @@ use super::process_table::{ProcessTable, ProcessTableError};
 pub use super::settings::{AgentError, Settings};
 use super::shutdown;
 use crate::files::space::AgentSpace;
+use crate::local_system::load;
 use crate::local_system::shutdown::has_begun;
 use crate::scheduling::features;
 use crate::spec::GATEWAY_LABEL;
 use crate::state::watcher::Following;
+
+/// A start also waits for disks and other hosts, so even one processor has time for two.
+const MIN_START_SLOTS: u32 = 2;
 
 /// Runs an agent until `stop` completes. Returns the VMs whose processes continue without it.
 pub async fn run(
@@ -46,6 +50,7 @@ pub async fn run_with_space(
     stop: impl Future<Output = ()>,
 ) -> Result<Vec<String>, AgentError> {
     settings.host.routes = Some(route_command.is_some());
+    settings.host.start_slots = Some(load::processors().max(MIN_START_SLOTS));
     settings.host.labels.insert(GATEWAY_LABEL.0.into(), GATEWAY_LABEL.1.into());
     settings.host.labels.extend([features::label()]);
     let (ended_here, ended) = mpsc::unbounded_channel();

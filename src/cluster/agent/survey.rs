@@ -10,7 +10,7 @@ use super::process_table::ProcessTableError;
 use super::state_machine::{Health, Look, Stage, Survey};
 use super::taken_ports::summary;
 use super::{ingress, plug};
-use crate::local_system::trials;
+use crate::local_system::{load, trials};
 use crate::records::{Host, Replica};
 use crate::state::View;
 use crate::state::watcher::Seen;
@@ -74,7 +74,7 @@ impl Driver {
             tried_ports: Some(tried.fingerprint.clone()).filter(|fingerprint| !fingerprint.is_empty()),
             falls_back: trials::falls_back() == Some(true),
         };
-        Survey { here: self.processes.here(), health, unreachable }
+        Survey { here: self.processes.here(), health, unreachable, load: load::current() }
     }
 
     /// Starts the host's storage node, if it is to have one and it does not run.

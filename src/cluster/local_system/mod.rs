@@ -8,6 +8,7 @@
 //! | [`report`] | what only a host can observe: whether its disks work, and why its processes end |
 //! | `trials` | whether this host has passed the trial of replay, and what follows if not |
 //! | [`reporter`] | makes that report for an agent |
+//! | `load` | how many threads compete for the processors |
 //! | `memory` | how much memory guests can get |
 //! | `options_file` | reads an administrator's TOML |
 //! | `ports` | opens a VM's published ports |
@@ -19,6 +20,7 @@
 pub mod background_io;
 #[doc(hidden)]
 pub mod invocation;
+pub(crate) mod load;
 #[doc(hidden)]
 pub mod memory;
 #[doc(hidden)]

@@ -1,7 +1,7 @@
 //! The records of replicas and hosts: JSON objects. Later versions may add fields. Readers ignore unknown fields, and
 //! reject a record with a newer version number.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_hypervisor::console_port::Port;
 use lockstep_hypervisor::status::{Role, VolumeStatus};
@@ -107,6 +107,13 @@ pub struct Host {
     pub beat: u64,
     /// VMs that have a process on the host.
     pub sides: Vec<String>,
+    /// How many replicas the host starts at once. `None`: its agent is of a release that starts all at once, and that
+    /// does not read `starting`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start_slots: Option<u32>,
+    /// VMs whose replica on the host waits for a slot, or has one. The agents do not give these up as late.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub starting: BTreeSet<String>,
     /// Failed starts, by VM.
     pub failed: BTreeMap<String, Failure>,
     /// Guests that ended on the host, by themselves or on an operator's request, by VM. An end is listed until the

@@ -70,6 +70,11 @@ impl Paths {
     }
 }
 
+/// Whether a path may be that of a [specification](Paths::spec) or a [placement](Paths::placement).
+pub(crate) fn is_spec_or_placement(path: &str) -> bool {
+    path.ends_with("/spec") || path.ends_with("/placement")
+}
+
 /// The name of the node of a host, or of a replica on that host.
 pub fn node_of(host: &str) -> String {
     escape(host)

@@ -33,6 +33,9 @@ use crate::records::{GuestEnd, Host, Replica};
 use crate::spec::Spec;
 use crate::state::{View, Vm};
 
+/// The most placements of one decision. Each costs a pass over all VMs and a write, for which the agent's other work waits.
+const MAX_PLACEMENTS: usize = 8;
+
 /// An action for a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Act {
@@ -81,7 +84,8 @@ pub fn boots_alone(vm: &Vm) -> bool {
     spec.is.backups == 0 || (placement.is.boot > Some(0) && placement.is.backup.is_none())
 }
 
-/// The actions of the agent of host `me`: at most one for each VM. Further ones follow from the result.
+/// The actions of the agent of host `me`: at most one for each VM, and first for those that do not run. Further ones
+/// follow from the result.
 pub fn decide(view: &View, me: &str, times: &Times) -> Vec<Act> {
     decide_with(view, me, times, true)
 }
@@ -90,20 +94,23 @@ pub fn decide(view: &View, me: &str, times: &Times) -> Vec<Act> {
 pub(crate) fn decide_with(view: &View, me: &str, times: &Times, keeps_room: bool) -> Vec<Act> {
     let room_in = |view: &View| if keeps_room { Room::of(view, times) } else { Room::default() };
     // A copy, so that the choice for each VM takes the new placements of earlier ones into account.
-    let mut view = view.clone();
-    let names: Vec<String> = view.vms.keys().cloned().collect();
-    let (mut acts, mut room) = (Vec::new(), room_in(&view));
-    for name in names {
-        let vm = &view.vms[&name];
-        if responsible(&view, vm) != Some(me) {
-            continue;
-        }
-        let Some(act) = Case::of(&view, times, &room, &name).and_then(Case::decide) else { continue };
-        if let (Act::Place(place), Some(vm)) = (&act, view.vms.get_mut(&name)) {
+    let mut planned = Cow::Borrowed(view);
+    let mut own = Vec::from_iter(view.vms.iter().filter(|(_, vm)| responsible(view, vm) == Some(me)));
+    own.sort_by_key(|(_, vm)| vm.runner().is_some());
+    let (mut acts, mut placements, mut room) = (Vec::new(), 0, None);
+    for (name, _) in own {
+        let case = Case::of(&planned, times, room.get_or_insert_with(|| room_in(&planned)), name);
+        let Some(act) = case.and_then(Case::decide) else { continue };
+        if let Act::Place(place) = &act
+            && let Some(vm) = planned.to_mut().vms.get_mut(name)
+        {
             vm.placement.get_or_insert_default().is = place.placement.clone();
-            room = room_in(&view);
+            (placements, room) = (placements + 1, None);
         }
         acts.push(act);
+        if placements == MAX_PLACEMENTS {
+            break;
+        }
     }
     acts
 }

@@ -1,6 +1,5 @@
 //! Measures how long each state of the cluster has lasted. An agent's decisions depend only on the view and on these
-//! times. Each agent uses its own clock. An agent that was suspended or had no connection starts again from zero, so
-//! that it does not act too early.
+//! times. Each agent uses its own clock, which stands still while it is suspended or has no connection.
 
 use std::collections::BTreeMap;
 
@@ -141,6 +140,26 @@ pub fn is_somewhere(vm: &Vm) -> bool {
     })
 }
 
+/// Whether the host whose replica a VM awaits says that the start of it is queued or under way.
+pub(crate) fn is_starting(view: &View, name: &str) -> bool {
+    let Some((vm, placement)) = view.vms.get(name).and_then(|vm| Some((vm, &vm.placement.as_ref()?.is))) else {
+        return false;
+    };
+    let awaited = if vm.runner().is_some() || boots(vm) { &placement.backup } else { &placement.primary };
+    awaited.as_ref().is_some_and(|host| {
+        // Such a backup has nothing left to do but reach its primary, and the link may be broken.
+        let is_connecting = vm.sides.iter().any(|replica| replica.host == *host && replica.state == Phase::Connecting);
+        !is_connecting && view.agent(host).is_some_and(|agent| agent.starting.contains(name))
+    })
+}
+
+/// Whether a process of a VM may run without a record: one of its hosts lists the process, or has no agent to ask.
+fn may_be_unlisted(view: &View, name: &str) -> bool {
+    let placement = view.vms.get(name).and_then(|vm| vm.placement.as_ref());
+    let may_have_it = |host: &String| view.agent(host).is_none_or(|agent| agent.sides.iter().any(|vm| vm == name));
+    placement.is_some_and(|placement| placement.is.hosts().any(may_have_it))
+}
+
 /// Whether a replica may be saving a recording. Its agent learns how the guest has ended only after that.
 fn may_be_saving(vm: &Vm) -> bool {
     vm.spec.as_ref().is_some_and(|spec| spec.is.keep.is_some())
@@ -204,7 +223,8 @@ impl Times {
             }
             let fell = placed.stage == Stage::Transferring && stage == Stage::Bare;
             placed.failed_transfers += u32::from(fell);
-            if placed.stage != stage || matches!(stage, Stage::Transferring | Stage::Settled) {
+            if placed.stage != stage || matches!(stage, Stage::Transferring | Stage::Settled) || is_starting(view, name)
+            {
                 placed.since_ns = now_ns;
             }
             placed.stage = stage;
@@ -255,6 +275,20 @@ impl Times {
         self.ended = kept(&self.ended, guests(|_, placement| placement.ended.is_some()), now_ns);
     }
 
+    /// Takes a time in which this host was starved out of the timeouts that blame a host or a replica. Those may only have
+    /// waited for a processor, or for an answer of this host.
+    pub(crate) fn discount(&mut self, starved_ns: u64, view: &View) {
+        if starved_ns == 0 {
+            return;
+        }
+        let placed = self.placed.values_mut().map(|placed| &mut placed.since_ns);
+        // After a power cut, no process is left that could be slow, and the restores must not wait.
+        let lost = self.lost.iter_mut().filter(|(vm, _)| may_be_unlisted(view, vm)).map(|(_, since_ns)| since_ns);
+        for since_ns in placed.chain(lost).chain(self.absent.values_mut()).chain(self.leaving.values_mut()) {
+            *since_ns += starved_ns;
+        }
+    }
+
     /// Updates the times of the replicas on this host that are to leave.
     pub fn look_at_leaving(&mut self, leaving: impl IntoIterator<Item = (String, u32)>) {
         self.leaving = kept(&self.leaving, leaving.into_iter().collect(), self.now_ns);
@@ -270,8 +304,8 @@ impl Times {
         self.asked.insert(vm.into(), runner.generation).is_none()
     }
 
-    pub(crate) fn note_needs(&mut self, vm: &str, needs: PairStatus) {
-        self.needs.insert(vm.into(), needs);
+    pub(crate) fn note_needs(&mut self, needs: BTreeMap<String, PairStatus>) {
+        self.needs.extend(needs);
     }
 
     pub(super) fn needs(&self, vm: &str) -> Option<&PairStatus> {

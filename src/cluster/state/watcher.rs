@@ -3,6 +3,9 @@
 //!
 //! Each session sets its watches itself. The client does not restore persistent watches after a reconnection, and
 //! lockstep's sessions do not outlive their connections anyway.
+//!
+//! The rate of changes and the cost of a view both grow with the number of VMs, and so does the number of replicas that
+//! follow [their neighbours](Following::members). So changes are gathered for a time that grows with it too.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +23,7 @@ use zookeeper_client as zk;
 use super::View;
 use super::error::ClusterError;
 use super::raw_nodes::Tree;
-use crate::records::paths::Paths;
+use crate::records::paths::{Paths, is_spec_or_placement};
 
 /// How often everything is read again, even if the watches report no change.
 const READ_EVERY: Duration = Duration::from_secs(10);
@@ -28,8 +31,47 @@ const READ_EVERY: Duration = Duration::from_secs(10);
 /// The same for a server without persistent watches.
 const READ_EVERY_WITHOUT: Duration = Duration::from_secs(1);
 
+/// The longest time for which changes are gathered, however many VMs there are.
+const MAX_SPACING: Duration = Duration::from_secs(1);
+
 /// Pause after a server has failed.
 const PAUSE: Duration = Duration::from_millis(50);
+
+/// How closely a process follows the cluster.
+#[derive(Clone, Copy)]
+struct Policy {
+    pace: Pace,
+    read_every: Duration,
+    /// The timeout of a read.
+    timeout: Duration,
+    /// The least time between two views, for each VM.
+    spacing_per_vm: Duration,
+    /// The pause doubles up to this while one server fails after the other.
+    max_pause: Duration,
+    /// Whether a change is read. Otherwise the view has it only after the next full read.
+    matters: fn(zk::EventType, &str) -> bool,
+}
+
+impl Policy {
+    const EVERYTHING: Policy = Policy {
+        pace: Pace::Prompt,
+        read_every: READ_EVERY,
+        timeout: PATIENCE,
+        spacing_per_vm: Duration::from_millis(2),
+        max_pause: PAUSE,
+        matters: |_, _| true,
+    };
+
+    /// Every replica has this one. If they all gave a slow read up and repeated it, the arbiters would never catch up.
+    const MEMBERS: Policy = Policy {
+        pace: Pace::Prompt,
+        read_every: Duration::from_secs(600),
+        timeout: Duration::from_secs(10),
+        spacing_per_vm: Duration::from_millis(10),
+        max_pause: Duration::from_secs(2),
+        matters: |event, path| event != zk::EventType::NodeDataChanged || is_spec_or_placement(path),
+    };
+}
 
 /// The view, and how new it is.
 #[derive(Clone, Debug)]
@@ -54,23 +96,24 @@ pub struct Following {
 impl Following {
     /// Starts to follow. Until the first view is read, the result is the error for "no answer".
     pub fn start(sessions: Arc<Sessions>) -> Self {
-        Self::reading_every(sessions, READ_EVERY)
+        Self::with(sessions, Policy::EVERYTHING)
     }
 
-    /// The same, with another time between two reads of everything.
-    pub(crate) fn reading_every(sessions: Arc<Sessions>, every: Duration) -> Self {
-        Self::with(sessions, every, Pace::Prompt)
+    /// The same for a replica that must find its neighbours. Specifications and placements are current, and so is which
+    /// replicas and agents there are, at which addresses. Their states and the registers are not.
+    pub(crate) fn members(sessions: Arc<Sessions>) -> Self {
+        Self::with(sessions, Policy::MEMBERS)
     }
 
     /// The same for a daemon beside an arbiter, which can afford to notice seconds late that this hangs.
     pub(crate) fn relaxed(sessions: Arc<Sessions>) -> Self {
-        Self::with(sessions, READ_EVERY, Pace::Relaxed)
+        Self::with(sessions, Policy { pace: Pace::Relaxed, ..Policy::EVERYTHING })
     }
 
-    fn with(sessions: Arc<Sessions>, every: Duration, pace: Pace) -> Self {
+    fn with(sessions: Arc<Sessions>, policy: Policy) -> Self {
         let (sender, views) = watch::channel::<ViewResult>(Err(Arc::new(sessions.no_answer().into())));
         let renew = Arc::new(Notify::new());
-        let task = sessions.handle().clone().spawn(task::any(follow(sessions, sender, renew.clone(), every, pace)));
+        let task = sessions.handle().clone().spawn(task::any(follow(sessions, sender, renew.clone(), policy)));
         Following { views, renew, task }
     }
 
@@ -119,14 +162,8 @@ impl Pace {
     }
 }
 
-async fn follow(
-    sessions: Arc<Sessions>,
-    sender: watch::Sender<ViewResult>,
-    renew: Arc<Notify>,
-    every: Duration,
-    pace: Pace,
-) {
-    let mut but = None;
+async fn follow(sessions: Arc<Sessions>, sender: watch::Sender<ViewResult>, renew: Arc<Notify>, policy: Policy) {
+    let (pace, mut but, mut pause) = (policy.pace, None, PAUSE);
     loop {
         let (link, session) = match timeout(PATIENCE, pace.session(&sessions, but.as_deref())).await {
             Ok(found) => found,
@@ -135,8 +172,9 @@ async fn follow(
                 continue;
             }
         };
+        let began = Instant::now();
         let ended = tokio::select! {
-            Err(error) = follow_through(&sessions, &session, &sender, &renew, every) => Some(error),
+            Err(error) = follow_through(&sessions, &session, &sender, &renew, policy) => Some(error),
             () = session.gone() => None,
             () = pace.superseded(&sessions, &link) => {
                 but = None;
@@ -146,7 +184,8 @@ async fn follow(
         tracing::debug!(server = link.address(), ?ended, "the cluster is followed through another server");
         let _ = sender.send(Err(Arc::new(ended.unwrap_or_else(|| sessions.no_answer().into()))));
         but = Some(link.address().to_owned());
-        sleep(PAUSE).await;
+        pause = if began.elapsed() > READ_EVERY { PAUSE } else { policy.max_pause.min(2 * pause) };
+        sleep(pause).await;
     }
 }
 
@@ -172,8 +211,8 @@ impl Watches {
         Ok(Some(Watches(all)))
     }
 
-    /// Waits for changes and returns the changed nodes.
-    async fn changed(&mut self) -> BTreeSet<String> {
+    /// Waits for changes that matter, and returns the changed nodes.
+    async fn changed(&mut self, policy: Policy) -> BTreeSet<String> {
         let mut changed = BTreeSet::new();
         let [vms, hosts, reservations] = &mut self.0[..] else { return std::future::pending().await };
         loop {
@@ -188,7 +227,7 @@ impl Watches {
             match event.event_type {
                 // The session is lost, and no more events follow. The caller waits for the loss itself.
                 zk::EventType::Session => std::future::pending::<()>().await,
-                _ => drop(changed.insert(event.path)),
+                kind => changed.extend((policy.matters)(kind, &event.path).then_some(event.path)),
             }
         }
     }
@@ -200,15 +239,15 @@ async fn follow_through(
     session: &Session,
     sender: &watch::Sender<ViewResult>,
     renew: &Notify,
-    every: Duration,
+    policy: Policy,
 ) -> Result<std::convert::Infallible, ClusterError> {
     let paths = Paths::below(sessions.root());
     let error = |source| ClusterError::Read { location: sessions.location().into(), path: paths.vms(), source };
     let late = || ClusterError::from(sessions.no_answer());
     // Set the watches first, so that changes during the read are reported.
-    let watches = timeout(PATIENCE, Watches::set(session, &paths)).await.map_err(|_| late())?;
+    let watches = timeout(policy.timeout, Watches::set(session, &paths)).await.map_err(|_| late())?;
     let mut watches = watches.map_err(error)?;
-    let every = if watches.is_some() { every } else { READ_EVERY_WITHOUT };
+    let every = if watches.is_some() { policy.read_every } else { READ_EVERY_WITHOUT };
     let (mut read_at_ns, mut is_routine) = (0, false);
     loop {
         let all = async {
@@ -219,26 +258,31 @@ async fn follow_through(
             }
             Tree::read(sessions, session).await
         };
-        let mut tree = timeout(PATIENCE, all).await.map_err(|_| late())??;
+        let mut tree = timeout(policy.timeout, all).await.map_err(|_| late())??;
         let until = Instant::now() + every;
         is_routine = loop {
             let view = Arc::new(View::of(&tree, &paths));
+            let spacing = MAX_SPACING.min(policy.spacing_per_vm * view.vms.len() as u32);
             let _ = sender.send(Ok(Seen { view, read_at_ns }));
+            // Whoever asks for a full read waits for it.
+            if timeout(spacing, renew.notified()).await.is_ok() {
+                break false;
+            }
             let changed = tokio::select! {
                 biased;
                 () = renew.notified() => break false,
                 () = tokio::time::sleep_until(until) => break watches.is_some(),
-                changed = changed(&mut watches) => changed,
+                changed = changed(&mut watches, policy) => changed,
             };
             let reread = tree.reread(sessions, session, changed);
-            timeout(PATIENCE, reread).await.map_err(|_| late())??;
+            timeout(policy.timeout, reread).await.map_err(|_| late())??;
         };
     }
 }
 
-async fn changed(watches: &mut Option<Watches>) -> BTreeSet<String> {
+async fn changed(watches: &mut Option<Watches>, policy: Policy) -> BTreeSet<String> {
     match watches {
-        Some(watches) => watches.changed().await,
+        Some(watches) => watches.changed(policy).await,
         None => std::future::pending().await,
     }
 }

@@ -17,6 +17,8 @@ pub enum Fault {
     Uplink(String),
     /// Its agent and its new processes get little processor time.
     SlowHost(String),
+    /// Each survey of its agent takes over a second, and no replica there answers a question.
+    SlowAgent(String),
     /// Its new processes need long to read their images.
     SlowDisk(String),
     Disk(String, Sickness),
@@ -96,6 +98,10 @@ impl Parts {
 
     pub(super) fn is_slow(&self, host: &str) -> bool {
         matches!(&self.fault, Some(Fault::SlowHost(it)) if it == host)
+    }
+
+    pub(super) fn has_slow_agent(&self, host: &str) -> bool {
+        matches!(&self.fault, Some(Fault::SlowAgent(it)) if it == host)
     }
 
     /// The most rounds that a new process needs until it is listed. The agents' first time limit is 30.

@@ -3,6 +3,7 @@
 mod checks;
 pub mod faults;
 mod liveness;
+pub mod overload;
 mod trouble;
 mod volumes;
 pub mod world;

@@ -46,7 +46,8 @@ impl World {
     /// A host begins to shut down. It dies when its agent is done.
     pub fn power_off(&mut self, host: &str) {
         let effects = self.step(host, Input::ShutDown(Departure::PowerOff { voters: self.arbiters.clone() }));
-        self.nodes.get_mut(host).unwrap().pending = effects.into();
+        let node = self.nodes.get_mut(host).unwrap();
+        (node.pending, node.reply) = (effects.into(), None);
     }
 
     /// A dead host returns without processes, or a stopped one resumes.
@@ -55,7 +56,7 @@ impl World {
         let node = self.nodes.get_mut(host).unwrap();
         if !node.alive {
             node.agent = self.injected_bug.agent(Host { process, ..node.first.clone() });
-            (node.has_record, node.seen, node.pending) = Default::default();
+            (node.has_record, node.seen, node.pending, node.reply) = Default::default();
             for started in node.here.values_mut().filter(|started| started.state == State::Runs) {
                 started.state = State::Ended { guest: false, text: "the process was killed".into() };
             }

@@ -3,13 +3,13 @@
 //!
 //! Hosts die, return without processes, are stopped and resume. Agents get the records late. If two agents write at
 //! once, one is refused. Without a majority of the arbiters, nothing is decided. One link, host or disk may be
-//! [faulty](super::faults).
+//! [faulty](super::faults). Effects and starts take time, and more of it in an [overload](super::overload).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use lockstep::agent::reconciler::{Here, Process as State};
-use lockstep::agent::state_machine::{Agent, Bug, Effect};
+use lockstep::agent::state_machine::{Agent, Bug, Effect, Input};
 use lockstep::arbiter::Claim;
 use lockstep::cluster::process::Process;
 use lockstep::cluster::records::{Host, Replica, VERSION};
@@ -22,12 +22,14 @@ use lockstep::replication::phase::Phase;
 use support::Random;
 
 use super::faults::Parts;
+use super::overload::{Load, PROCESSORS};
 use super::volumes::Volume;
 
 mod agent;
 
 /// One round, ns.
 pub const ROUND_NS: u64 = 100_000_000;
+pub(super) const ROUND_MS: u64 = ROUND_NS / 1_000_000;
 /// How many rounds the record of a dead process remains.
 const SESSION_ROUNDS: u64 = 10;
 
@@ -62,7 +64,9 @@ pub(super) struct Proc {
     /// Whether it boots the guest without a backup.
     starts_alone: bool,
     /// The round from which on it runs and has a record.
-    ready: u64,
+    pub(super) ready: u64,
+    /// The processor time that it needs before that.
+    pub(super) work_ms: u64,
     /// The round in which it died. Its record still exists.
     pub(super) dead: Option<u64>,
 }
@@ -94,8 +98,10 @@ pub(super) struct Node {
     /// What the arbiters have told its agent, and what that has last acted on.
     pub(super) seen: Option<Seen>,
     surveyed: Arc<View>,
-    /// The effects that its agent has yet to carry out, and the round before which it does nothing.
+    /// The effects that its agent has yet to carry out.
     pub(super) pending: VecDeque<Effect>,
+    /// The reply to the effect that it is carrying out, and the round in which that comes.
+    pub(super) reply: Option<Input>,
     busy_until: u64,
     /// Whether it did not reach the arbiters in the last round.
     is_cut_off: bool,
@@ -145,6 +151,7 @@ pub struct World {
     /// Whether some processes fail to start, on any host.
     pub starts_fail: bool,
     pub parts: Parts,
+    pub load: Load,
     pub(super) nodes: BTreeMap<String, Node>,
     pub(super) machines: BTreeMap<String, Machine>,
     reservations: BTreeMap<String, i32>,
@@ -161,6 +168,7 @@ impl World {
             arbiters: Vec::new(),
             starts_fail: true,
             parts: Parts::default(),
+            load: Load::default(),
             nodes: BTreeMap::new(),
             machines: BTreeMap::new(),
             reservations: BTreeMap::new(),
@@ -170,7 +178,7 @@ impl World {
         };
         for host in hosts {
             let process = world.process();
-            let record = Host { version: VERSION, process, ..host.clone() };
+            let record = Host { version: VERSION, process, start_slots: Some(PROCESSORS as u32), ..host.clone() };
             let node = Node {
                 alive: true,
                 asleep: false,
@@ -183,6 +191,7 @@ impl World {
                 seen: None,
                 surveyed: Arc::default(),
                 pending: VecDeque::new(),
+                reply: None,
                 busy_until: 0,
                 is_cut_off: false,
             };
@@ -257,7 +266,7 @@ impl World {
     fn is_listed(&self, proc: &Proc) -> bool {
         let node = &self.nodes[&proc.host];
         let since = proc.dead.unwrap_or(if node.asleep || node.is_cut_off { node.awake } else { self.round });
-        proc.ready <= self.round && since + SESSION_ROUNDS >= self.round
+        !self.has_lost_session(proc) && proc.ready <= self.round && since + SESSION_ROUNDS >= self.round
     }
 
     fn side(&self, vm: &str, proc: &Proc) -> Replica {
@@ -309,6 +318,7 @@ impl World {
     pub fn turn(&mut self, random: &mut Random, sees: u64) {
         self.round += 1;
         self.parts.rounds += 1;
+        self.share_processors();
         let has_majority = self.has_majority(|host| self.is_up(host));
         if !has_majority {
             self.count("rounds without a majority");

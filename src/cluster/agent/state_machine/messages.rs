@@ -58,8 +58,8 @@ pub enum Reply {
     Survey(Box<Survey>),
     /// To [`Effect::Prepare`], [`Effect::Place`] and [`Effect::Confirm`]: whether a majority has accepted.
     Committed(bool),
-    /// To [`Effect::AskNeeds`], if the replica has answered.
-    Needs(Option<PairStatus>),
+    /// To [`Effect::AskNeeds`], by VM: the answers of the replicas that have answered.
+    Needs(BTreeMap<String, PairStatus>),
     /// To [`Effect::FindRoot`].
     Root(Root),
     /// To [`Effect::Start`]: the process ID, or why there is no process.
@@ -75,6 +75,8 @@ pub struct Survey {
     pub health: Health,
     /// Why clients do not reach a VM through this host, by VM.
     pub unreachable: BTreeMap<String, String>,
+    /// The runnable threads for each of its processors.
+    pub load: u64,
 }
 
 /// The root image for a replica.
@@ -102,8 +104,8 @@ pub enum Effect {
     Survey(Arc<View>),
     /// Create the parent nodes for later writes.
     Prepare,
-    /// Ask the replica at this console port what its guest needs of other hosts.
-    AskNeeds { vm: String, control: String },
+    /// Ask the replicas at these console ports, all at once, what their guests need of other hosts. The keys are the VMs.
+    AskNeeds(BTreeMap<String, String>),
     /// Write a placement, if the reservations of its new hosts still have these versions.
     Place { place: Box<Place>, reservations: BTreeMap<String, Option<i32>> },
     /// Write the event of a VM that was lost, because none of its own processes is left to do so.

@@ -7,24 +7,29 @@
 //!
 //! | module | what is in it |
 //! | --- | --- |
+//! | `clock` | the time that timers count, without suspensions |
 //! | `host_state` | what the agent tells the others of its host, and the labels that store it |
 //! | `messages` | the inputs and effects |
 //! | `requests` | spaces the requests to replicas |
 //! | `majority` | ends some VMs before the arbiters' majority powers off |
 //! | `shutdown` | moves or ends the VMs of a host that shuts down |
 //! | `round` | the work after each look: writes placements, starts and ends replicas |
+//! | `start_queue` | bounds how many replicas start at once |
 #![deny(clippy::disallowed_methods, reason = "the time is a parameter")]
 
+mod clock;
 mod host_state;
 mod majority;
 mod messages;
 mod requests;
 mod round;
 mod shutdown;
+mod start_queue;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use self::clock::Clock;
 pub use self::host_state::{Health, Stage};
 use self::majority::{Census, Minority, VOTER_PATIENCE_NS};
 pub use self::messages::{Demand, Departure, Effect, Input, Look, Reply, Request, Root, Slot, Start, Survey};
@@ -32,6 +37,7 @@ use self::requests::Requests;
 use self::round::Round;
 use self::shutdown::Shutdown;
 pub(super) use self::shutdown::{SAME_SHUTDOWN, STORAGE_TIMEOUT};
+use self::start_queue::{SLOT_NS, StartQueue};
 use crate::records::Host;
 pub use crate::scheduling::sick_disk::Sickness;
 use crate::scheduling::times::Times;
@@ -40,8 +46,11 @@ use crate::state::watcher::Seen;
 
 const SECOND_NS: u64 = 1_000_000_000;
 
-/// An agent that has not looked for this long was suspended.
-const ASLEEP_NS: u64 = SECOND_NS;
+/// An idle agent that gets no input for this long has not run meanwhile. Its driver polls more often.
+const PAUSED_NS: u64 = SECOND_NS;
+
+/// An agent that gets no input for this long was suspended, whatever it was doing. An effect times out earlier.
+const SUSPENDED_NS: u64 = 5 * SECOND_NS;
 
 /// How long to wait for the record of this host's previous agent to disappear, before giving up.
 const PREDECESSOR_PATIENCE_NS: u64 = 25 * SECOND_NS;
@@ -52,16 +61,24 @@ pub struct Agent {
     record: Host,
     health: Health,
     standing: Standing,
+    clock: Clock,
     times: Times,
-    looked_at_ns: Option<u64>,
-    /// Views that were read before this time are too old to act on.
-    fresh_from_ns: u64,
+    /// When the last input came, and the last look.
+    input_at_ns: Option<u64>,
+    looked_at_ns: u64,
+    /// When the last round has decided on the starts of this host.
+    reconciled_at_ns: u64,
+    /// When the agent has last asked for a full read.
+    renewed_at_ns: u64,
+    /// Views that were read before this time are too old to act on. `None`: a later one has come.
+    fresh_from_ns: Option<u64>,
     /// The last view that was fresh.
     view: Arc<View>,
     round: Round,
     /// Placements that this agent has written and not yet seen in the view: their versions, and when they were written.
     written: BTreeMap<String, (i32, u64)>,
     requests: Requests,
+    starts: StartQueue,
     /// The IDs of the processes that were told not to wait for a backup, by VM.
     started_alone: BTreeMap<String, u32>,
     minority: Minority,
@@ -79,6 +96,12 @@ pub enum Bug {
     BackupsComeFirst,
     /// A voter that misses one probe counts as gone.
     OneProbe,
+    /// The time of a round counts as a pause, and a pause resets all timers.
+    SlowRoundResetsTimers,
+    /// A host starts all its replicas at once.
+    UnboundedStarts,
+    /// Timeouts run at full speed on a starved host.
+    IgnoresLoad,
 }
 
 /// The agent's place in the cluster.
@@ -109,13 +132,18 @@ impl Agent {
             record,
             health: Health::default(),
             standing: Standing::Arriving { rival_since_ns: None },
+            clock: Clock::default(),
             times: Times::default(),
-            looked_at_ns: None,
-            fresh_from_ns: 0,
+            input_at_ns: None,
+            looked_at_ns: 0,
+            reconciled_at_ns: 0,
+            renewed_at_ns: 0,
+            fresh_from_ns: None,
             view: Arc::default(),
             round: Round::default(),
             written: BTreeMap::new(),
             requests: Requests::default(),
+            starts: StartQueue::default(),
             started_alone: BTreeMap::new(),
             minority: Minority::default(),
             shutdown: None,
@@ -129,6 +157,7 @@ impl Agent {
     /// The effects are to be carried out in order. Only the last one may ask for a [`Reply`]. A look or a shutdown
     /// abandons that question, which must then stay unanswered.
     pub fn step(&mut self, input: Input, now_ns: u64) -> Vec<Effect> {
+        self.notice_pause(matches!(input, Input::Reply(_)), now_ns);
         match input {
             Input::Look(look) => self.look(look, now_ns),
             Input::Reply(reply) => self.resume(reply, now_ns),
@@ -161,13 +190,36 @@ impl Agent {
         self.effects.push(Effect::Note(text));
     }
 
+    /// Asks for a full read of the cluster's state.
+    fn renew(&mut self, now_ns: u64) {
+        self.renewed_at_ns = now_ns;
+        self.effects.push(Effect::Renew);
+    }
+
+    /// Distrusts the view if the agent has not run for a while. The time that an effect takes is no such pause.
+    fn notice_pause(&mut self, is_reply: bool, now_ns: u64) {
+        let pause_ns = now_ns.saturating_sub(self.input_at_ns.replace(now_ns).unwrap_or(now_ns));
+        if pause_ns > SUSPENDED_NS {
+            self.clock.interrupt(now_ns);
+        }
+        // A starved agent that began anew after each pause would never act.
+        if pause_ns > SUSPENDED_NS || pause_ns > PAUSED_NS && !is_reply && self.fresh_from_ns.is_none() {
+            // The last view may be old, and so may changes that are still on their way.
+            tracing::info!("this agent was suspended or starved; reading the cluster's state again");
+            self.fresh_from_ns = Some(now_ns);
+            self.renew(now_ns);
+        }
+    }
+
     fn look(&mut self, look: Look, now_ns: u64) {
         self.round = Round::default();
-        if self.looked_at_ns.replace(now_ns).is_some_and(|last_ns| now_ns.saturating_sub(last_ns) > ASLEEP_NS) {
-            // The last view may be old, and so may changes that are still on their way.
-            tracing::info!("this agent was suspended; reading the cluster's state again");
-            (self.fresh_from_ns, self.times) = (now_ns, Times::default());
-            self.effects.push(Effect::Renew);
+        let since_look_ns = now_ns.saturating_sub(std::mem::replace(&mut self.looked_at_ns, now_ns));
+        if self.bug == Bug::SlowRoundResetsTimers && since_look_ns > PAUSED_NS {
+            self.times = Times::default();
+        }
+        // The others must not wait for an agent that cannot work on its queue.
+        if now_ns.saturating_sub(self.reconciled_at_ns) > SLOT_NS {
+            self.record.starting.clear();
         }
         if let Some(shutdown) = &mut self.shutdown {
             self.effects.extend(shutdown.follow(&look, &self.view, &mut self.requests, now_ns));
@@ -180,7 +232,7 @@ impl Agent {
         let had_contact = std::mem::replace(&mut member.has_contact, look.cluster.is_ok());
         match look.cluster {
             Err(error) => {
-                self.times = Times::default();
+                self.clock.interrupt(now_ns);
                 if had_contact {
                     self.note(format!(
                         "{error}: no VM is started or moved until there is an answer; running VMs continue"
@@ -192,7 +244,8 @@ impl Agent {
                     let (hosts, vms) = (view.hosts.len(), view.vms.len());
                     self.note(format!("connected to the ensemble: {hosts} hosts and {vms} VMs"));
                 }
-                if read_at_ns >= self.fresh_from_ns {
+                self.fresh_from_ns.take_if(|from_ns| read_at_ns >= *from_ns);
+                if self.fresh_from_ns.is_none() {
                     self.view = view;
                     self.begin_round(read_at_ns, now_ns);
                 }

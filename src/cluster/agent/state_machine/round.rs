@@ -1,9 +1,10 @@
 //! The work that follows a look at the cluster: updates the host's record, writes the placements that this agent is
 //! responsible for, and starts and ends the replicas of its host.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::messages::{Demand, Effect, Reply, Request, Root, Slot, Start, Survey};
+use super::start_queue::Kind;
 use super::{Agent, Bug, Standing};
 use crate::agent::reconciler::{Action, Here, Origin, What, host_record, reconcile, waits_in_vain};
 use crate::local_system::process::Process;
@@ -21,6 +22,8 @@ pub(super) struct Round {
     /// The first one waits for its reply.
     tasks: VecDeque<Task>,
     here: Here,
+    /// The runnable threads for each processor.
+    load: u64,
     /// The versions of the hosts' reservations, after this round's writes.
     reservations: BTreeMap<String, i32>,
 }
@@ -29,14 +32,16 @@ enum Task {
     Survey { read_at_ns: u64 },
     Prepare,
     Observe,
-    AskNeeds { vm: String, control: String },
+    AskNeeds(BTreeMap<String, String>),
     Decide,
     Place(Box<Place>),
     Reconcile,
+    Admit { version: i32, start: Box<Start> },
     FindRoot { version: i32, start: Box<Start> },
     CheckListens { vm: String, version: i32, primary: Process },
     Confirm { vm: String, version: i32, deed: Deed },
     Start(Box<Start>),
+    ListStarts,
 }
 
 /// What needs a confirmed placement.
@@ -75,9 +80,7 @@ impl Agent {
             Task::Survey { .. } => return Some(Effect::Survey(self.view.clone())),
             Task::Prepare => return Some(Effect::Prepare),
             Task::Observe => self.observe(now_ns),
-            Task::AskNeeds { vm, control } => {
-                return Some(Effect::AskNeeds { vm: vm.clone(), control: control.clone() });
-            }
+            Task::AskNeeds(consoles) => return Some(Effect::AskNeeds(consoles.clone())),
             Task::Decide => self.decide(),
             Task::Place(place) => {
                 let version = |host: &String| (host.clone(), self.round.reservations.get(host).copied());
@@ -85,6 +88,15 @@ impl Agent {
                 return Some(Effect::Place { place: place.clone(), reservations });
             }
             Task::Reconcile => self.reconcile(now_ns),
+            Task::Admit { version, start } => {
+                let kind = self.kind_of(start);
+                if self.bug == Bug::UnboundedStarts
+                    || self.starts.admit(&self.view, &self.record, &start.slot.vm, &kind)
+                {
+                    self.round.tasks.push_front(Task::FindRoot { version: *version, start: start.clone() });
+                }
+            }
+            Task::ListStarts => self.list_starts(now_ns),
             Task::FindRoot { start, .. } => return Some(Effect::FindRoot(start.clone())),
             Task::CheckListens { primary, .. } => return Some(Effect::CheckListens(primary.clone())),
             Task::Confirm { deed: Deed::Ask(request), .. } if self.requests.recent(now_ns).any(|it| it == request) => {}
@@ -102,17 +114,14 @@ impl Agent {
                     member.is_prepared = true;
                 }
             }
-            (Task::AskNeeds { vm, .. }, Reply::Needs(needs)) => {
-                needs.into_iter().for_each(|needs| self.times.note_needs(&vm, needs));
-            }
+            (Task::AskNeeds(_), Reply::Needs(needs)) => self.times.note_needs(needs),
             (Task::Place(place), Reply::Committed(true)) => self.placed(&place, now_ns),
-            // The agent must first read what others have written.
+            (Task::Prepare, Reply::Committed(false)) => self.round.tasks.clear(),
+            // The agent must read what others have written before it decides again. Its own replicas need not wait for that.
             (
-                Task::Prepare
-                | Task::Place(_)
-                | Task::Confirm { deed: Deed::Ask(Request { demand: Demand::Switch, .. }), .. },
+                Task::Place(_) | Task::Confirm { deed: Deed::Ask(Request { demand: Demand::Switch, .. }), .. },
                 Reply::Committed(false),
-            ) => self.round.tasks.clear(),
+            ) => self.round.tasks.retain(|task| matches!(task, Task::Reconcile)),
             (Task::Confirm { vm, deed, .. }, Reply::Committed(true)) => self.confirmed(vm, deed, now_ns),
             (Task::FindRoot { version, mut start }, Reply::Root(Root::Ready(root))) => {
                 if let Some(root) = root {
@@ -123,10 +132,13 @@ impl Agent {
             }
             (Task::FindRoot { start, .. }, Reply::Root(Root::Missing(reason)))
             | (Task::Start(start), Reply::Started(Err(reason))) => self.fail(start.slot, reason),
-            (Task::Start(start), Reply::Started(Ok(pid))) => match start.is_alone {
-                true => _ = self.started_alone.insert(start.slot.vm, pid),
-                false => _ = self.started_alone.remove(&start.slot.vm),
-            },
+            (Task::Start(start), Reply::Started(Ok(pid))) => {
+                self.starts.started(&start.slot.vm, self.kind_of(&start));
+                match start.is_alone {
+                    true => _ = self.started_alone.insert(start.slot.vm, pid),
+                    false => _ = self.started_alone.remove(&start.slot.vm),
+                }
+            }
             (Task::CheckListens { vm, version, primary }, Reply::Listens(true)) => {
                 self.round.tasks.push_front(Task::Confirm { vm, version, deed: Deed::StartAlone(primary) });
             }
@@ -139,15 +151,15 @@ impl Agent {
         self.advance(now_ns);
     }
 
-    fn surveyed(&mut self, Survey { here, health, unreachable }: Survey, read_at_ns: u64, now_ns: u64) {
+    fn surveyed(&mut self, Survey { here, health, unreachable, load }: Survey, read_at_ns: u64, now_ns: u64) {
         self.record = host_record(&self.view, &self.record.name, &here, &self.record);
         (self.record.unreachable, self.health, self.round.here) = (unreachable, health, here);
+        self.round.load = if self.bug == Bug::IgnoresLoad { 0 } else { load };
         self.publish();
         // Act only while this agent's own record is the one that the other agents see.
         let listed = self.view.agent(&self.record.name);
         if listed.is_none_or(|listed| listed.process.number != self.record.process.number) {
-            self.times = Times::default();
-            return;
+            return self.clock.interrupt(now_ns);
         }
         // Wait until the view contains this agent's own writes, because the next decision depends on them. A placement
         // may have been deleted before it was seen, so any view that was read after the write is enough.
@@ -155,8 +167,12 @@ impl Agent {
             let placement = self.view.vms.get(vm).and_then(|vm| vm.placement.as_ref());
             read_at_ns < *at_ns && placement.is_none_or(|placement| placement.version < *version)
         });
-        if let Some((_, at_ns)) = self.written.values().next() {
-            return self.effects.extend((now_ns.saturating_sub(*at_ns) > SEEN_WITHIN_NS).then_some(Effect::Renew));
+        if let Some(at_ns) = self.written.values().map(|(_, at_ns)| *at_ns).max() {
+            // One full read is enough. More would add to the load of arbiters that are slow already.
+            if now_ns.saturating_sub(at_ns) > SEEN_WITHIN_NS && self.renewed_at_ns <= at_ns {
+                self.renew(now_ns);
+            }
+            return;
         }
         let is_prepared = matches!(&self.standing, Standing::Member(member) if member.is_prepared);
         self.round.tasks.extend((!is_prepared).then_some(Task::Prepare).into_iter().chain([Task::Observe]));
@@ -164,12 +180,16 @@ impl Agent {
 
     /// Updates the times, and asks each replica that has begun to run a VM here what its guest needs of other hosts.
     fn observe(&mut self, now_ns: u64) {
-        self.times.look(now_ns, &self.view);
+        let starved_ns = self.clock.tick(now_ns, self.round.load);
+        self.times.discount(starved_ns, &self.view);
+        self.times.look(self.clock.observed_ns(), &self.view);
+        let mut consoles = BTreeMap::new();
         for (name, runner) in self.view.vms.iter().filter_map(|(name, vm)| Some((name, vm.runner()?))) {
             if runner.host == self.record.name && self.times.begins_to_ask(name, runner) {
-                self.round.tasks.push_back(Task::AskNeeds { vm: name.clone(), control: runner.control.clone() });
+                consoles.insert(name.clone(), runner.control.clone());
             }
         }
+        self.round.tasks.extend((!consoles.is_empty()).then_some(Task::AskNeeds(consoles)));
         self.round.tasks.push_back(Task::Decide);
     }
 
@@ -207,6 +227,13 @@ impl Agent {
         if self.shutdown.is_none() {
             self.effects.extend(self.minority.follow(now_ns, &view, &me, &mut actions));
         }
+        // A placement that this round has replaced would not be confirmed.
+        actions.retain(|action| !self.written.contains_key(&action.vm));
+        actions.sort_by_cached_key(|action| match &action.what {
+            What::Start { origin, .. } => Some(Kind::of(&view.vms[&action.vm], origin)),
+            What::Decline { .. } | What::Leave { .. } | What::Kill { .. } => None,
+        });
+        self.starts.begin_round(self.clock.unstarved_ns(), &view, &me, &self.round.here);
         for action in actions {
             let task = self.plan(action);
             self.round.tasks.extend(task);
@@ -220,6 +247,19 @@ impl Agent {
                 self.round.tasks.push_back(Task::CheckListens { vm, version, primary });
             }
         }
+        self.round.tasks.push_back(Task::ListStarts);
+    }
+
+    fn kind_of(&self, start: &Start) -> Kind {
+        Kind::of(&self.view.vms[&start.slot.vm], &start.origin)
+    }
+
+    /// Tells the other agents which starts they are to wait for. On a hung disk, none would get anywhere.
+    fn list_starts(&mut self, now_ns: u64) {
+        let is_hung = self.health.disk == Some(Sickness::Hung);
+        self.record.starting = if is_hung { BTreeSet::new() } else { self.starts.listed() };
+        self.reconciled_at_ns = now_ns;
+        self.publish();
     }
 
     fn plan(&mut self, Action { vm, version, what }: Action) -> Option<Task> {
@@ -241,7 +281,7 @@ impl Agent {
                 let own = self.view.agent(&self.record.name).unwrap_or(&self.record);
                 let follows_other_cpu = self.times.last_runner(&vm).map(|kind| !kind.matches(own));
                 let start = Start { slot: Slot { vm, number, boot }, origin, spec: *spec, is_alone, follows_other_cpu };
-                return Some(Task::FindRoot { version, start: Box::new(start) });
+                return Some(Task::Admit { version, start: Box::new(start) });
             }
         }
         None

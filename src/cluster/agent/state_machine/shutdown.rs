@@ -14,7 +14,7 @@ use super::requests::Requests;
 use crate::agent::replica_signals::MAX_GRACE;
 use crate::records::Replica;
 use crate::scheduling::filter::{Fitting, Wanted};
-use crate::scheduling::times::{Times, is_somewhere};
+use crate::scheduling::times::{Times, is_somewhere, is_starting};
 use crate::state::{Condition, View, Vm};
 
 /// Hosts that begin within this time shut down together, and move no VM to each other.
@@ -194,7 +194,7 @@ impl Shutdown {
                 && spent_ns < *limit_ns
             {
                 let Some(vm) = view.vms.get(name) else { return false };
-                if vm.condition() == Condition::Joining {
+                if vm.condition() == Condition::Joining || is_starting(view, name) {
                     *limit_ns = TRANSFER_NS;
                 }
                 match self.next_step(view, name, vm) {

@@ -11,7 +11,6 @@ pub mod local;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use lockstep_arbiter::zookeeper::Sessions;
@@ -26,9 +25,6 @@ use crate::spec::{Card, Spec};
 use crate::state::watcher::Following;
 use crate::state::writer::Written;
 use crate::state::{Versioned, View};
-
-/// How often a member's process reads all records although no change was reported. There may be many such processes.
-const READ_EVERY: Duration = Duration::from_secs(600);
 
 /// The record of a cluster's networks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -146,7 +142,7 @@ fn members(view: &View, settings: impl Fn(&Spec) -> Option<Membership>) -> Vec<M
 pub fn directory(vm: &str, sessions: Arc<Sessions>) -> Directory {
     Directory::new(vm, async move |listed| {
         let mut reports = tables::reports(&sessions).follow();
-        let following = Following::reading_every(sessions, READ_EVERY);
+        let following = Following::members(sessions);
         let (mut views, mut view) = (following.views(), None);
         loop {
             tokio::select! {

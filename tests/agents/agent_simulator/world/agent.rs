@@ -9,11 +9,12 @@ use lockstep::agent::state_machine::{
     Demand, Effect, Health, Input, Look, Reply, Request, Root, Sickness, Slot, Start, Survey,
 };
 use lockstep::arbiter::Claim;
+use lockstep::cluster::placement::Why;
 use lockstep::cluster::state::watcher::Seen;
 use lockstep::cluster::view::{Versioned, View};
 use support::Random;
 
-use super::{InjectedBug, Part, Proc, ROUND_NS, World};
+use super::{InjectedBug, Part, Proc, ROUND_MS, ROUND_NS, World};
 
 impl World {
     /// Lets the agent of a host go on with its effects, or else look at the cluster.
@@ -21,23 +22,37 @@ impl World {
         if self.nodes[me].busy_until > self.round {
             return;
         }
-        let mut effects = std::mem::take(&mut self.nodes.get_mut(me).unwrap().pending);
-        if effects.is_empty() {
-            let look = self.look(me);
-            effects.extend(self.step(me, Input::Look(look)));
-        }
-        let is_slow = self.parts.is_slow(me);
-        while let Some(effect) = effects.pop_front() {
-            let Some(input) = self.carry_out(me, effect, random) else { continue };
-            let has_waited = matches!(input, Input::Reply(Reply::Committed(_)));
+        let node = self.nodes.get_mut(me).unwrap();
+        let (mut effects, reply) = (std::mem::take(&mut node.pending), node.reply.take());
+        if let Some(input) = reply.or_else(|| effects.is_empty().then(|| Input::Look(self.look(me)))) {
             effects.extend(self.step(me, input));
-            // So the cluster may change between a confirmation and its deed.
-            if is_slow && has_waited {
-                break;
+        }
+        let (mut spent_ms, mut reply) = (0, None);
+        while let Some(effect) = effects.pop_front() {
+            spent_ms += self.duration_ms(me, &effect, random);
+            match self.carry_out(me, effect, random) {
+                // So the cluster may change between a confirmation and its deed.
+                Some(input @ Input::Reply(_)) if spent_ms >= ROUND_MS => reply = Some(input),
+                Some(input) => effects.extend(self.step(me, input)),
+                None => {}
             }
         }
         let node = self.nodes.get_mut(me).unwrap();
-        (node.pending, node.busy_until) = (effects, self.round + if is_slow { random.below(8) } else { 0 });
+        (node.reply, node.busy_until) = (reply, self.round + spent_ms / ROUND_MS);
+    }
+
+    /// How long the agent of a host needs for an effect.
+    fn duration_ms(&self, me: &str, effect: &Effect, random: &mut Random) -> u64 {
+        let (slowdown, is_slow) = (self.load_of(me).max(1), self.parts.is_slow(me));
+        match effect {
+            Effect::Survey(_) if self.parts.has_slow_agent(me) => 1100,
+            // Their timeout.
+            Effect::AskNeeds(_) if self.parts.has_slow_agent(me) || is_slow || slowdown > 4 => 500,
+            Effect::Prepare | Effect::Place { .. } | Effect::Confirm { .. } if is_slow => random.below(800),
+            Effect::Prepare | Effect::Place { .. } | Effect::Confirm { .. } | Effect::Start(_) => 15 * slowdown,
+            Effect::Survey(_) | Effect::AskNeeds(_) => 5 * slowdown,
+            _ => 0,
+        }
     }
 
     pub(in super::super) fn step(&mut self, me: &str, input: Input) -> Vec<Effect> {
@@ -69,13 +84,14 @@ impl World {
                 node.surveyed = view;
                 let slow_hosts = Vec::from_iter(self.parts.culprit().cloned());
                 let health = Health { disk: self.parts.disk(me), slow_hosts, ..Health::default() };
-                return reply(Reply::Survey(Box::new(Survey { here: node.here.clone(), health, ..Survey::default() })));
+                let survey = Survey { here: node.here.clone(), health, load: self.load_of(me), ..Survey::default() };
+                return reply(Reply::Survey(Box::new(survey)));
             }
             Effect::Prepare | Effect::Place { .. } | Effect::Confirm { .. } if node.seen.is_none() => {
                 return reply(Reply::Committed(false));
             }
             Effect::Prepare => return reply(Reply::Committed(true)),
-            Effect::AskNeeds { .. } => return reply(Reply::Needs(None)),
+            Effect::AskNeeds(_) => return reply(Reply::Needs(BTreeMap::new())),
             Effect::Place { place, reservations } => {
                 let saw = node.surveyed.clone();
                 let is_written = self.place(&saw, &place, &reservations);
@@ -193,8 +209,19 @@ impl World {
         let procs = &mut self.machines.get_mut(&vm).unwrap().procs;
         // A new process of the same host replaces the record of the old one.
         procs.retain(|proc| proc.host != me);
-        let disk = spec.disk;
-        procs.push(Proc { host, number: self.next, part, generation: 0, disk, starts_alone, ready, dead: None });
+        let (disk, work_ms) = (spec.disk, self.load.work_ms(random));
+        let ready = ready.max(self.round + work_ms.min(1));
+        procs.push(Proc {
+            host,
+            number: self.next,
+            part,
+            generation: 0,
+            disk,
+            starts_alone,
+            ready,
+            work_ms,
+            dead: None,
+        });
         self.nodes.get_mut(me).unwrap().here.insert(vm, Started { number, boot, primary, pid, state: State::Runs });
         Ok(pid)
     }
@@ -241,6 +268,10 @@ impl World {
             spec.is = spec.is.at_next_boot();
         }
         self.is_sane(saw, place);
+        let before = saw.vms[&place.vm].placement.as_ref().map_or(&[][..], |placement| &placement.is.out);
+        if place.placement.out.iter().any(|out| out.why == Why::Failed && !before.contains(out)) {
+            self.count("hosts that were given up");
+        }
         for host in &place.added {
             let version = self.reservations.get(host).map_or(0, |version| version + 1);
             self.reservations.insert(host.clone(), version);
