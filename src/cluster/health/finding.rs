@@ -360,6 +360,11 @@ impl fmt::Display for Problem {
                         "it is much slower than the other hosts: its answers are often {ms} ms late. Check its load, and \
                          its link for lost packets (ip -s link)"
                     ),
+                    (Symptom::Outages { ms }, _) => write!(
+                        f,
+                        "{link} comes and goes: it is often down for {} s. Check its cables and switches (dmesg)",
+                        ms.div_ceil(1000)
+                    ),
                     (Symptom::SlowDisk { ms }, _) => write!(
                         f,
                         "its disk is much slower than those of the other hosts: a flush often takes {ms} ms. Check its \

@@ -588,6 +588,7 @@ fn a_slow_host_or_link_is_named_with_what_was_observed() {
     let (host, link) = ([(1, 3), (2, 3)], [(1, 2), (2, 1)]);
     says(&blaming(host, Symptom::SlowDisk { ms: 900 }), Severity::Risk, "c: its disk is much slower");
     says(&blaming(link, Symptom::LateAnswers { ms: 200 }), Severity::Risk, "a: its link to b is slow");
+    says(&blaming(link, Symptom::Outages { ms: 2900 }), Severity::Risk, "a: its link to b comes and goes");
     let hole = blaming(host, Symptom::LongPacketsLost);
     says(&hole, Severity::Risk, "c: its link loses long packets");
     assert_eq!(

@@ -6,9 +6,11 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | `judge` | forms one node's opinion from its trials: a state machine without I/O |
+//! | `outages` | the recent times in which one node did not answer at all |
 //! | `track` | the recent durations of one kind of work on one node |
 
 mod judge;
+mod outages;
 mod track;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +31,11 @@ pub enum Symptom {
         /// The median of the late ones.
         ms: u64,
     },
+    /// No answers come for seconds, again and again.
+    Outages {
+        /// The median of their lengths.
+        ms: u64,
+    },
     /// Flushes are slow again and again.
     SlowDisk {
         /// The median of the slow ones.
@@ -40,7 +47,7 @@ impl Symptom {
     /// Whether it also delays what needs no disk.
     pub fn delays_messages(self) -> bool {
         match self {
-            Symptom::LongPacketsLost | Symptom::LateAnswers { .. } => true,
+            Symptom::LongPacketsLost | Symptom::LateAnswers { .. } | Symptom::Outages { .. } => true,
             Symptom::SlowDisk { .. } => false,
         }
     }
@@ -48,12 +55,35 @@ impl Symptom {
 
 /// What one node thinks of the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(from = "StoredOpinion", into = "StoredOpinion")]
 pub struct Opinion {
     /// The nodes that are much slower than another one.
     pub slow: BTreeMap<NodeId, Symptom>,
     /// Of the nodes that blame each other, those that serve this one well.
     pub sound: BTreeSet<NodeId>,
+}
+
+/// An [`Opinion`] in the catalogue. Release 0.8 ignores a field that it does not know, but fails on such a symptom.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct StoredOpinion {
+    slow: BTreeMap<NodeId, Symptom>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    interrupted: BTreeMap<NodeId, Symptom>,
+    sound: BTreeSet<NodeId>,
+}
+
+impl From<Opinion> for StoredOpinion {
+    fn from(Opinion { slow, sound }: Opinion) -> Self {
+        let (interrupted, slow) = slow.into_iter().partition(|(_, symptom)| matches!(symptom, Symptom::Outages { .. }));
+        StoredOpinion { slow, interrupted, sound }
+    }
+}
+
+impl From<StoredOpinion> for Opinion {
+    fn from(StoredOpinion { slow, interrupted, sound }: StoredOpinion) -> Self {
+        Opinion { slow: slow.into_iter().chain(interrupted).collect(), sound }
+    }
 }
 
 /// What is sick.
@@ -134,6 +164,14 @@ mod tests {
         }
         assert_eq!(serde_json::from_str::<Opinions>(&serde_json::to_string(&opinions).unwrap()).unwrap(), opinions);
         opinions.culprits()
+    }
+
+    #[test]
+    fn outages_are_stored_where_the_previous_release_does_not_look() {
+        let opinion = Opinion { slow: [(2, Symptom::Outages { ms: 3000 }), (3, LATE)].into(), ..Opinion::default() };
+        let stored = serde_json::to_value(&opinion).unwrap();
+        assert_eq!(stored["slow"], serde_json::json!({"3": {"symptom": "late-answers", "ms": 200}}));
+        assert_eq!(serde_json::from_value::<Opinion>(stored).unwrap(), opinion);
     }
 
     #[test]

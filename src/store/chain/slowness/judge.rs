@@ -13,6 +13,7 @@
 
 use std::collections::BTreeMap;
 
+use super::outages::Outages;
 use super::track::{Sample, Track};
 use super::{Opinion, Opinions, Symptom};
 use crate::chain::config::NodeId;
@@ -96,6 +97,7 @@ struct Peer {
     long_answer_at: Option<u64>,
     answers: Track,
     disk: Track,
+    outages: Outages,
 }
 
 impl Peer {
@@ -105,6 +107,7 @@ impl Peer {
 
     /// Notes an outcome. Returns for each track whether it has got evidence.
     fn note(&mut self, at: u64, trial: Trial, outcome: Outcome) -> [bool; 2] {
+        self.outages.on_outcome(at, outcome);
         let failed = Sample { at, took_ns: TRIAL_NS, is_excused: false };
         let (answer, flush) = match outcome {
             Outcome::Answered(took_ns, probe) => {
@@ -133,6 +136,10 @@ impl Peer {
     fn symptom(&self, now: u64, other: &Peer) -> Option<Symptom> {
         if self.lost >= LOST_IN_A_ROW && other.long_answer_at.is_some_and(|at| now < at + PAUSE_NS[0]) {
             return Some(Symptom::LongPacketsLost);
+        }
+        let is_other_sound = other.outages.are_absent(now) && other.answers.has_enough(now);
+        if let Some(ms) = self.outages.recurring_ms(now).filter(|_| is_other_sound) {
+            return Some(Symptom::Outages { ms });
         }
         let delay_ms = |own: &Track, other| own.lasting_delay_ms(now).filter(|_| own.is_much_worse(now, other));
         let late = delay_ms(&self.answers, &other.answers).map(|ms| Symptom::LateAnswers { ms });
@@ -203,7 +210,7 @@ impl Judge {
         // The first trial of an alert is long.
         peer.trials = if is_alert { peer.trials + 1 } else { 0 };
         let has_evidence = peer.note(now, trial, outcome);
-        if has_evidence.contains(&true) {
+        if has_evidence.contains(&true) || peer.outages.may_have_begun() {
             self.on_wait(now);
         }
         match peer.standing {
@@ -229,6 +236,7 @@ impl Judge {
                 } else if now >= good_since + peer.probation_ns {
                     (peer.standing, peer.answers, peer.disk) =
                         (Standing::Acquitted(now), Track::default(), Track::default());
+                    peer.outages.forget_oldest();
                 }
             }
         }
@@ -307,6 +315,16 @@ mod tests {
         }
         court.run(30, |_, _| Some(1));
         assert!(!court.judge.is_alert(court.now));
+    }
+
+    #[test]
+    fn a_link_that_comes_and_goes_stays_convicted_unless_both_links_do_that() {
+        let is_up = |ms: u64| ms % 11_000 >= 3_000;
+        let mut court = Court::new();
+        court.run(50, |node, ms| (node == 2 || is_up(ms)).then_some(1));
+        assert_eq!(court.run(100, |node, ms| (node == 2 || is_up(ms)).then_some(1)), 100);
+        assert!(court.run(100, |_, _| Some(1)) <= 11);
+        assert_eq!(Court::new().run(200, |_, ms| is_up(ms).then_some(1)), 0);
     }
 
     #[test]
