@@ -3,7 +3,11 @@
 //! The threads for heartbeats, acknowledgements and ticks sleep most of the time, and must not wait for a busy vCPU
 //! when they wake.
 
+mod share;
+
 use nix::libc;
+
+pub use share::limit_realtime_share;
 
 /// Requests real-time round-robin scheduling for the calling thread, at a low real-time priority. Returns whether
 /// it was granted. Without the permission (`CAP_SYS_NICE`), lockstep works too: its time-outs are long enough.

@@ -27,8 +27,10 @@ fn a_node_takes_half_of_the_processors_in_real_time_and_yields_to_heartbeats() {
         let stats = threads.flatten().filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
         let all: Vec<_> = stats.map(|stat| priority(&stat)).collect();
         let has_volume = all.iter().any(|(name, _)| name == "volume");
-        let realtime: Vec<_> =
-            all.into_iter().filter(|(name, priority)| *priority > 0 && name != "arbiter-io").collect();
+        let realtime: Vec<_> = all
+            .into_iter()
+            .filter(|(name, priority)| *priority > 0 && !["arbiter-io", "governor"].contains(&name.as_str()))
+            .collect();
         (has_volume && realtime.len() == workers).then_some(realtime)
     });
     assert!(priorities.iter().all(|(name, priority)| name == "store" && *priority < of_heartbeats), "{priorities:?}");

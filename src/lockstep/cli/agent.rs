@@ -18,6 +18,7 @@ use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::units;
 use lockstep_machine::machine::Backend;
 use lockstep_machine::machine::{cpuid, vcpu};
+use lockstep_os::priority::limit_realtime_share;
 use lockstep_os::task;
 use lockstep_store::space::usage::bytes_below;
 use lockstep_store::space::{self, Kind, Limits};
@@ -252,6 +253,7 @@ pub fn run(args: AgentArgs) -> anyhow::Result<ExitCode> {
         run_as: args.run_as,
         arbiter: args.cluster.arbiter.clone(),
     };
+    limit_realtime_share().context("cannot start a thread")?;
     let left = runtime()?.block_on(async {
         let stopped = lockstep_hypervisor::process::signalled();
         let files = Server::bind(address, args.port, &settings.data).await;

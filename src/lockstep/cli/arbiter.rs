@@ -23,6 +23,7 @@ use lockstep_hypervisor::output::{messages, wait};
 use lockstep_hypervisor::process::raise_descriptor_limit;
 use lockstep_hypervisor::units;
 use lockstep_os::maxima::maximum;
+use lockstep_os::priority::limit_realtime_share;
 use lockstep_os::task::{self, AnyFuture, Runtime};
 use nix::unistd::User;
 use tokio::sync::watch;
@@ -285,6 +286,7 @@ fn serve(args: ArbiterArgs) -> anyhow::Result<ExitCode> {
         runtime(Some(1))?.block_on(put_aside(&data, &damage, id, &others))?;
     }
     let storage = Storage::open(&data).context("choose another directory with --data")?;
+    limit_realtime_share().context("cannot start a thread")?;
     runtime(args.threads)?.block_on(async {
         let member = Member::start_on_tcp(plan, storage).await?;
         note!(

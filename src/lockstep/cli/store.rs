@@ -12,7 +12,7 @@ use lockstep_hypervisor::process::{raise_descriptor_limit, runtime};
 use lockstep_hypervisor::units;
 use lockstep_image::roots::Roots;
 use lockstep_machine::log::file::LogReader;
-use lockstep_os::priority::set_lowest_realtime_priority;
+use lockstep_os::priority::{limit_realtime_share, set_lowest_realtime_priority};
 use lockstep_os::task::AnyFuture;
 use lockstep_store::blocks::store::Store;
 use lockstep_store::catalogue::{CatalogueError, Known};
@@ -202,6 +202,7 @@ impl Holder for OwnImages {
 /// priority, and at most half of the processors.
 fn node_runtime() -> std::io::Result<tokio::runtime::Runtime> {
     thread_local!(static IS_REALTIME: bool = set_lowest_realtime_priority());
+    limit_realtime_share()?;
     let half = std::thread::available_parallelism().map_or(0, |processors| processors.get() / 2);
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     if half > 0 {
