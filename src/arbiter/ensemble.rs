@@ -44,6 +44,10 @@ pub const ELECTION: Duration = Duration::from_secs(5);
 /// Delay before the next server is asked as well.
 pub const HEDGE: Duration = Duration::from_millis(30);
 
+/// The same after a server on this host. Such a server does not die with another host, so if it is late, the ensemble is
+/// overloaded, and a copy of each request for each other server would triple the load.
+const NEAR_HEDGE: Duration = Duration::from_millis(600);
+
 /// Delay before a server that failed is asked again.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -336,8 +340,9 @@ where
             () = sleep_until(next_at), if !waiting.is_empty() => {
                 if let Some(index) = waiting.pop_front() {
                     attempt(&mut attempts, index, Duration::ZERO);
+                    let is_near = servers[index].is_near() && servers[index].health().borrow().is_ok();
+                    next_at = Instant::now() + if is_near { NEAR_HEDGE } else { HEDGE };
                 }
-                next_at = Instant::now() + HEDGE;
             }
         }
     }

@@ -11,6 +11,11 @@ pub trait SharedValue: Send + Sync + 'static {
     /// The newest value and its number, from 1. `None`: there is none.
     fn read(&self) -> Result<Option<(u64, Vec<u8>)>, SharedValueError>;
 
+    /// The same, or a value that was the newest a moment ago. The servers of an ensemble answer this without a commit.
+    fn read_recent(&self) -> Result<Option<(u64, Vec<u8>)>, SharedValueError> {
+        self.read()
+    }
+
     /// The number of the newest value, or of one that was the newest a moment ago; 0: there is none. This can be much
     /// cheaper than [`read`](Self::read), for which the servers of an ensemble write to their disks.
     fn peek(&self) -> Result<u64, SharedValueError> {

@@ -2,18 +2,14 @@
 //! nodes. The arbiter holds it as one value, which only changes by compare-and-set.
 
 mod choice;
+mod known;
 mod withdrawal;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
-use std::time::Duration;
 
-use lockstep_arbiter::{SharedValue, SharedValueError};
+use lockstep_arbiter::SharedValueError;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
-use tokio::task::spawn_blocking;
-use tokio::time::sleep;
 
 use crate::chain::config::{Config, NodeId};
 use crate::chain::lineage::Choice;
@@ -35,6 +31,7 @@ const DELETED: usize = 1000;
 /// See [`Catalogue::allow_growth`]. It is a key of the owner's metadata, which older programs keep as it is.
 const MAY_GROW: &str = "may_grow";
 
+pub use self::known::{Known, Numbered};
 #[doc(hidden)]
 pub use self::writer::Writer;
 #[doc(hidden)]
@@ -414,151 +411,8 @@ impl Catalogue {
     }
 }
 
-/// A catalogue and its number.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Numbered {
-    /// Counts the changes. 0: there is no catalogue yet.
-    pub number: u64,
-    /// The catalogue.
-    pub catalogue: Catalogue,
-}
-
-/// Reads the catalogue. `known` is the number of the newest one that was seen before.
-fn read(register: &dyn SharedValue, known: u64) -> Result<Numbered, CatalogueError> {
-    #[derive(Deserialize)]
-    struct Format {
-        format: u32,
-    }
-    let held = register.read().map_err(CatalogueError::Register)?;
-    if held.as_ref().map_or(0, |(number, _)| *number) < known {
-        return Err(CatalogueError::Gone);
-    }
-    let Some((number, value)) = held else { return Ok(Numbered::default()) };
-    match serde_json::from_slice(&value)? {
-        Format { format } if format > FORMAT => Err(CatalogueError::Newer(format)),
-        Format { .. } => Ok(Numbered { number, catalogue: serde_json::from_slice(&value)? }),
-    }
-}
-
-/// The catalogue as a process knows it. Clones share what they know.
-#[derive(Clone)]
-pub struct Known {
-    register: Arc<dyn SharedValue>,
-    newest: watch::Sender<Arc<Numbered>>,
-}
-
-impl Known {
-    /// Reads the catalogue from the arbiter.
-    pub async fn read(register: Arc<dyn SharedValue>) -> Result<Self, CatalogueError> {
-        let known = Known::unread(register);
-        known.renew().await?;
-        Ok(known)
-    }
-
-    /// Knows an empty catalogue until it is renewed or changed.
-    #[doc(hidden)]
-    pub fn unread(register: Arc<dyn SharedValue>) -> Self {
-        Known { register, newest: watch::Sender::default() }
-    }
-
-    pub(crate) fn register(&self) -> &dyn SharedValue {
-        &*self.register
-    }
-
-    /// The newest catalogue that is known.
-    pub fn newest(&self) -> Arc<Numbered> {
-        self.newest.borrow().clone()
-    }
-
-    /// The newest catalogue that is known, and later changes.
-    pub fn changes(&self) -> watch::Receiver<Arc<Numbered>> {
-        self.newest.subscribe()
-    }
-
-    fn learn(&self, found: Numbered) {
-        // Another task may have learned of a newer one meanwhile.
-        self.newest.send_if_modified(|newest| {
-            let is_newer = found.number > newest.number;
-            if is_newer {
-                *newest = Arc::new(found);
-            }
-            is_newer
-        });
-    }
-
-    /// Reads the catalogue again.
-    pub async fn renew(&self) -> Result<(), CatalogueError> {
-        let known = self.clone();
-        spawn_blocking(move || known.renew_blocking()).await.expect("reading does not panic")
-    }
-
-    /// The same, for a thread that may block.
-    pub fn renew_blocking(&self) -> Result<(), CatalogueError> {
-        self.learn(read(&*self.register, self.newest().number)?);
-        Ok(())
-    }
-
-    fn renew_if_changed(&self) -> Result<(), CatalogueError> {
-        let is_known = self.register.peek().map_err(CatalogueError::Register)? == self.newest().number;
-        if is_known { Ok(()) } else { self.renew_blocking() }
-    }
-
-    /// Looks for a newer catalogue again and again, with this pause, or a longer one while there is none.
-    pub async fn follow(self, pause: Duration) {
-        let mut has_failed = false;
-        loop {
-            sleep(pause).await;
-            self.register.wait_while_at(self.newest().number).await;
-            let known = self.clone();
-            let renewed = spawn_blocking(move || known.renew_if_changed()).await.expect("reading does not panic");
-            if let Err(error) = &renewed
-                && !has_failed
-            {
-                tracing::warn!(error = error as &dyn std::error::Error, "the store's catalogue cannot be read now");
-            }
-            has_failed = renewed.is_err();
-        }
-    }
-
-    /// Changes the catalogue. `change` gets it with the number that it will have, and is called again if somebody else
-    /// was faster.
-    pub async fn change<T: Send + 'static>(
-        &self,
-        change: impl FnMut(&mut Numbered) -> Result<T, CatalogueError> + Send + 'static,
-    ) -> Result<T, CatalogueError> {
-        let known = self.clone();
-        spawn_blocking(move || known.change_blocking(change)).await.expect("a change does not panic")
-    }
-
-    /// The same, for a thread that may block.
-    pub fn change_blocking<T>(
-        &self,
-        mut change: impl FnMut(&mut Numbered) -> Result<T, CatalogueError>,
-    ) -> Result<T, CatalogueError> {
-        let known = self.newest().number;
-        for _ in 0..ATTEMPTS {
-            let old = read(&*self.register, known)?;
-            let mut new = Numbered { number: old.number + 1, catalogue: old.catalogue.clone() };
-            let result = change(&mut new)?;
-            if new.catalogue == old.catalogue {
-                self.learn(old);
-                return Ok(result);
-            }
-            new.catalogue.format = FORMAT;
-            let value = serde_json::to_vec_pretty(&new.catalogue)?;
-            if self.register.set(new.number, &value).map_err(CatalogueError::Register)? {
-                self.learn(new);
-                return Ok(result);
-            }
-        }
-        Err(CatalogueError::Busy)
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::sync::{Mutex, PoisonError};
-
     use super::*;
 
     #[test]
@@ -566,39 +420,5 @@ mod tests {
         let mut catalogue = Catalogue::default();
         (0..DELETED as u64 + 5).for_each(|number| catalogue.note_deleted(number));
         assert_eq!((catalogue.deleted.len(), catalogue.deleted.front()), (DELETED, Some(&5)));
-    }
-
-    #[derive(Default)]
-    struct Held(Mutex<Option<(u64, Vec<u8>)>>);
-
-    impl SharedValue for Held {
-        fn read(&self) -> Result<Option<(u64, Vec<u8>)>, SharedValueError> {
-            Ok(self.0.lock().unwrap_or_else(PoisonError::into_inner).clone())
-        }
-
-        fn set(&self, number: u64, value: &[u8]) -> Result<bool, SharedValueError> {
-            let mut held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            let is_next = held.as_ref().map_or(0, |(number, _)| *number) + 1 == number;
-            if is_next {
-                *held = Some((number, value.into()));
-            }
-            Ok(is_next)
-        }
-    }
-
-    #[tokio::test]
-    async fn a_catalogue_that_is_gone_is_an_error_and_not_an_empty_one() {
-        let held = Arc::new(Held::default());
-        let known = Known::read(held.clone()).await.unwrap();
-        let change = |new: &mut Numbered| {
-            new.catalogue.note_deleted(new.number);
-            Ok(())
-        };
-        known.change(change).await.unwrap();
-        let before = known.newest();
-        *held.0.lock().unwrap() = None;
-        assert!(matches!(known.renew().await, Err(CatalogueError::Gone)));
-        assert!(matches!(known.change(change).await, Err(CatalogueError::Gone)));
-        assert_eq!((known.newest(), held.read().unwrap()), (before, None));
     }
 }

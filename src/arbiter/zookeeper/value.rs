@@ -41,6 +41,15 @@ impl SharedValue for Value {
         Ok(held.map(|(bytes, version)| (version as u64 + 1, bytes)))
     }
 
+    fn read_recent(&self) -> Result<Option<(u64, Vec<u8>)>, SharedValueError> {
+        let node = self.node();
+        let held = self.sessions.ensemble.ask(move |link| {
+            let node = node.clone();
+            async move { link.during(async |session| node.read(session).await).await }
+        })?;
+        Ok(held.map(|(bytes, version)| (version as u64 + 1, bytes)))
+    }
+
     fn peek(&self) -> Result<u64, SharedValueError> {
         let node = self.node();
         let stat = self.sessions.ensemble.ask(move |link| {
