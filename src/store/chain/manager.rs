@@ -26,6 +26,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::config::{Config, Member, NodeId};
+use super::copy_slots::CopyNeed;
 use super::lineage::{Choice, Doubt, Lineage};
 use super::node::{Standing, Status};
 use super::slowness::Culprit;
@@ -82,6 +83,10 @@ pub struct Manager {
     full: Option<(Member, u64)>,
     /// The last call of [`Manager::decide`], ns.
     decided_at: u64,
+    /// See [`Manager::set_starved`].
+    is_starved: bool,
+    /// See [`Manager::set_copy_slot`].
+    has_copy_slot: bool,
 }
 
 impl Manager {
@@ -100,6 +105,8 @@ impl Manager {
             spare_room,
             full: None,
             decided_at: now,
+            is_starved: false,
+            has_copy_slot: true,
         }
     }
 
@@ -123,6 +130,29 @@ impl Manager {
     #[doc(hidden)]
     pub fn set_culprits(&mut self, culprits: Vec<Culprit>, has_writer: bool) {
         (self.culprits.all, self.culprits.has_writer) = (culprits, has_writer);
+    }
+
+    /// Says whether this manager's node has just stalled. It then blames no new member for reports that it has not read.
+    pub fn set_starved(&mut self, is_starved: bool) {
+        self.is_starved = is_starved;
+    }
+
+    /// Says whether this manager's node may begin the copy that it [needs](Self::copy_need).
+    pub fn set_copy_slot(&mut self, has_slot: bool) {
+        self.has_copy_slot = has_slot;
+    }
+
+    /// The copy that this manager's node makes, or would begin at once if it had a slot.
+    pub fn copy_need(&self, now: u64, config: &Config) -> Option<CopyNeed> {
+        let me = self.me?;
+        let source = config.members.iter().find(|member| member.complete && self.serves(now, config, member));
+        let is_needed = match config.member(me) {
+            Some(member) => !member.complete && config.copies() > 0,
+            None => source.is_some() && config.copies() == config.members.len() && self.is_fit_to_join(now, config, me),
+        };
+        let last_number = |node| self.reports.of(node).map_or(0, |status| status.last.number);
+        let missing_records = source.map_or(0, |source| last_number(source.node).saturating_sub(last_number(me)));
+        is_needed.then_some(CopyNeed { copies: config.copies(), missing_records })
     }
 
     /// A client has had to wait for the volume.
@@ -224,7 +254,7 @@ impl Manager {
         let is_outside = |node| config.member(node).is_none();
         let heard_since = now.saturating_sub(self.patience_ns / 3);
         // A node that has joined without a link is missed at once, before it can have a complete member removed.
-        let is_new = |node| config.member(node).is_none_or(|member| !member.complete);
+        let is_new = |node| config.member(node).is_none_or(|member| !member.complete && !self.is_starved);
         let watched = self.nodes.iter().filter(|node| **node != me && (is_outside(me) || is_new(**node)));
         status.silent.extend(watched.filter(|node| !self.reports.is_direct(heard_since, **node)));
         status.silent.sort_unstable();
@@ -380,6 +410,10 @@ impl Manager {
     }
 
     fn may_join(&self, now: u64, config: &Config, node: NodeId) -> bool {
+        self.is_fit_to_join(now, config, node) && (self.me != Some(node) || self.has_copy_slot)
+    }
+
+    fn is_fit_to_join(&self, now: u64, config: &Config, node: NodeId) -> bool {
         // A node must know the present epoch, so that it does not take an old membership for the new one. A full disk
         // would stop the writes, and so would a broken link.
         self.fresh(now, node).is_some_and(|status| status.epoch == config.epoch && !status.is_full)

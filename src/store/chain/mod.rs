@@ -12,6 +12,8 @@
 //! | `detours` | lets a client reach a member through another node |
 //! | `slowness` | finds the host, disk or link that half works |
 //! | [`manager`] | changes the chain at the arbiter when nodes fail or return |
+//! | [`liveness`] | tells a dead node from a late one, for all volumes of a node |
+//! | [`copy_slots`] | bounds the copies that a node makes at once |
 //! | [`config`] | the record of the chain |
 //! | [`message`] | what nodes and clients say to each other |
 //! | [`pieces`] | makes the messages of a copy |
@@ -25,11 +27,13 @@
 pub mod client;
 pub mod clients;
 pub mod config;
+pub mod copy_slots;
 #[doc(hidden)]
 pub mod detours;
 pub mod lease;
 #[doc(hidden)]
 pub mod lineage;
+pub mod liveness;
 pub mod manager;
 pub mod message;
 pub mod node;

@@ -12,17 +12,17 @@ use tokio::task::spawn_blocking;
 
 use super::calm::Calm;
 use super::commands::{Commands, Memory};
-use super::congestion::Congestion;
 use super::history::ChainLogger;
 use super::{ExtendedFrame, Shared};
 use crate::blocks::access::StoredVolume;
 use crate::blocks::error::StoreError;
-use crate::catalogue::{CatalogueError, Numbered, VolumeRecord};
+use crate::catalogue::{Catalogue, CatalogueError, VolumeRecord};
 use crate::chain::config::{Config, NodeId};
 use crate::chain::lineage::Lineage;
+use crate::chain::liveness::LateMembers;
 use crate::chain::manager::{Manager, PATIENCE_NS, Reason, Verdict};
 use crate::chain::message::{Envelope, Message, Refusal, Reply, Request, Wish};
-use crate::chain::node::{Action, Input, Node, Settings, Status};
+use crate::chain::node::{Action, Input, Node, Settings, Standing, Status};
 use crate::chain::pieces;
 use crate::chain::slowness::Judge;
 use crate::chain::snapshots::Snapshots;
@@ -90,7 +90,7 @@ pub struct Member {
     manager: Manager,
     history: ChainLogger,
     calm: Calm,
-    congestion: Congestion,
+    late: LateMembers,
     window: Window,
     /// An attempt to change the catalogue is under way.
     is_managing: bool,
@@ -142,7 +142,7 @@ impl Member {
             manager,
             history,
             calm: Calm::default(),
-            congestion: Congestion::default(),
+            late: LateMembers::default(),
             window: Window::default(),
             is_managing: false,
             storage,
@@ -181,13 +181,15 @@ impl Member {
         let mut pulse = Pulse::default();
         self.on_tick();
         loop {
+            let period = if self.calm.holds() { CALM_TICK } else { TICK };
             let event = tokio::select! {
                 event = inbox.recv() => event,
                 Some(report) = self.reports.1.recv() => {
                     self.on_report(report);
                     continue;
                 }
-                () = pulse.tick(if self.calm.holds() { CALM_TICK } else { TICK }) => {
+                () = pulse.tick(period) => {
+                    self.shared.detector().on_tick(boot_clock_ns(), period.as_nanos() as u64);
                     self.on_tick();
                     continue;
                 }
@@ -213,7 +215,10 @@ impl Member {
                 }
                 Some(Event::Status(node, status)) => self.on_report((node, status, None)),
                 Some(Event::Relayed(node, status)) => self.manager.on_relayed(boot_clock_ns(), node, status),
-                Some(Event::End) | None => return self.commands.end().await,
+                Some(Event::End) | None => {
+                    self.shared.copy_slots().request(self.number, None);
+                    return self.commands.end().await;
+                }
             }
         }
     }
@@ -222,7 +227,9 @@ impl Member {
     fn note(&mut self, event: &Event) {
         match event {
             Event::Message(Envelope { from, message: Message::Pong { .. }, .. }, _) => {
-                self.calm.on_pong(boot_clock_ns(), *from);
+                let now = boot_clock_ns();
+                self.calm.on_pong(now, *from);
+                self.shared.detector().on_answer(now, *from);
             }
             Event::Message(
                 Envelope { message: Message::Ping { .. } | Message::Ack { .. } | Message::Follow { .. }, .. },
@@ -230,6 +237,9 @@ impl Member {
             ) => {}
             // An idle guest reads the size of its disk now and then.
             Event::Request(Asked { request: Request { wish: Wish::Read { .. }, .. }, .. }) => {}
+            // Each change of the catalogue is told to all volumes.
+            Event::Chain(chain) if chain.epoch <= self.node.config().epoch => {}
+            Event::Nodes(nodes) if *nodes == self.nodes => {}
             // Its content decides.
             Event::Status(..) => {}
             Event::Message(..)
@@ -275,6 +285,10 @@ impl Member {
 
     fn on_report(&mut self, (node, status, lineage): Report) {
         self.calm.on_status(boot_clock_ns(), node, &status, self.node.config());
+        if matches!(status.standing, Standing::Entering { .. }) && status.epoch == self.node.config().epoch {
+            // It answers pings when its disk has noted the membership. Removing it would only repeat that wait.
+            self.shared.detector().on_answer(boot_clock_ns(), node);
+        }
         if status.is_full {
             self.node.on_full(node);
         }
@@ -422,10 +436,12 @@ impl Member {
         let now = boot_clock_ns();
         let chain = self.node.config().clone();
         let mut status = self.node.status(now);
-        self.congestion.excuse(now, &mut status.silent, |node| self.shared.progress_ns(node));
+        self.retain_suspects(now, &mut status.silent);
         let lineage = self.manager.needs_lineage(&chain, &status).then(|| self.node.lineage());
         self.learn_from_arbiter();
         let status = self.manager.report_with(now, &chain, status, lineage.clone());
+        let has_slot = self.shared.copy_slots().request(self.number, self.manager.copy_need(now, &chain));
+        self.manager.set_copy_slot(has_slot);
         let is_known = self.reported.as_ref().is_some_and(|(old, at)| {
             (old.epoch, old.standing, &old.silent) == (status.epoch, status.standing, &status.silent)
                 && now < at + REPORT_NS
@@ -456,15 +472,30 @@ impl Member {
             let opinions = matches!(proposal.reason, Reason::Joins(_))
                 .then(|| self.shared.known.newest().catalogue.opinions.clone());
             self.history.on_proposal(proposal.config, self.manager.explain(&proposal.reason));
-            self.manage(move |new| {
-                let process = |node| new.catalogue.nodes.get(node).map(|record| record.process);
+            self.manage(move |catalogue| {
+                let process = |node| catalogue.nodes.get(node).map(|record| record.process);
                 let still_holds = reporters.iter().all(|(node, reporter)| process(node) == *reporter)
-                    && opinions.as_ref().is_none_or(|known| *known == new.catalogue.opinions);
-                new.catalogue.change_chain(number, &chain, if still_holds { &next } else { &chain }.clone())
+                    && opinions.as_ref().is_none_or(|known| *known == catalogue.opinions);
+                catalogue.change_chain(number, &chain, if still_holds { &next } else { &chain }.clone())
             });
         } else if let Some(snapshots) = self.unlisted_snapshots() {
-            self.manage(move |new| new.catalogue.list_snapshots(number, &chain, &snapshots));
+            self.manage(move |catalogue| catalogue.list_snapshots(number, &chain, &snapshots));
         }
+    }
+
+    /// Keeps those of the members with late pings that the node's failure detector suspects.
+    fn retain_suspects(&mut self, now: u64, silent: &mut Vec<NodeId>) {
+        // A node that has withdrawn from this volume still answers for others.
+        let has_withdrawn = |node: &mut NodeId| {
+            self.shared.known.newest().catalogue.withdrawals(*node).any(|volume| volume == self.number)
+        };
+        let withdrawn = Vec::from_iter(silent.extract_if(.., has_withdrawn));
+        let mut detector = self.shared.detector();
+        // A ping cannot pass a record that is partly sent, and a share of a slow link may need seconds for one.
+        silent.iter().for_each(|node| detector.on_answer(self.shared.progress_ns(*node), *node));
+        detector.retain_suspects(silent, &mut self.late);
+        silent.extend(withdrawn);
+        self.manager.set_starved(detector.is_starved(now));
     }
 
     /// Tells the manager the volume's mark, what an operator has chosen, and what is slow.
@@ -477,12 +508,10 @@ impl Member {
 
     fn read_mark(&mut self) {
         self.is_managing = true;
-        let (events, known, mark, number) =
-            (self.events.clone(), self.shared.known.clone(), self.mark.clone(), self.number);
+        let (events, shared, mark, number) = (self.events.clone(), self.shared.clone(), self.mark.clone(), self.number);
         tokio::spawn(async move {
-            match known.mark(number).await {
-                Ok(read) => drop(mark.send_replace(Some((read, boot_clock_ns())))),
-                Err(error) => tracing::warn!(error = &error as &dyn std::error::Error, "the marks cannot be read now"),
+            if let Some(marks) = shared.proposals.marks().await {
+                mark.send_replace(Some((marks.get(&number).copied().unwrap_or_default(), boot_clock_ns())));
             }
             let _ = events.send(Event::Managed(None));
         });
@@ -509,15 +538,11 @@ impl Member {
     }
 
     /// Changes the catalogue. `change` returns the chain that the volume has after that.
-    fn manage(&mut self, change: impl FnMut(&mut Numbered) -> Result<Config, CatalogueError> + Send + 'static) {
+    fn manage(&mut self, change: impl FnMut(&mut Catalogue) -> Result<Config, CatalogueError> + Send + 'static) {
         self.is_managing = true;
-        let (events, known) = (self.events.clone(), self.shared.known.clone());
+        let (events, shared) = (self.events.clone(), self.shared.clone());
         tokio::spawn(async move {
-            let changed = known.change(change).await;
-            if let Err(error) = &changed {
-                tracing::warn!(error = error as &dyn std::error::Error, "the catalogue cannot be changed now");
-            }
-            let _ = events.send(Event::Managed(changed.ok()));
+            let _ = events.send(Event::Managed(shared.proposals.change(change).await));
         });
     }
 }

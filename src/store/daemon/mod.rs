@@ -7,7 +7,6 @@
 //! | `calm` | tells when a volume needs few looks at the clock |
 //! | [`member`] | runs one node's part of one volume |
 //! | [`commands`] | carries out the commands to a volume's storage |
-//! | `congestion` | tells a congested link from a broken one |
 //! | `damage` | puts damaged files aside, so that the node gets new copies |
 //! | `history` | logs the changes of a volume's chain |
 //! | `intake` | limits the data that waits for the disk |
@@ -15,6 +14,7 @@
 //! | `marks` | tells the arbiter now and then what is durable |
 //! | [`number`] | finds the number of a node that is started without one |
 //! | `promises` | promises room to clients whose writes complete early |
+//! | `proposals` | writes the changes of all chains to the catalogue, in batches |
 //! | `trials` | tries the speed of the other nodes |
 //! | [`serve`] | accepts connections of other nodes and of clients |
 //! | [`export`] | a volume as NBD clients get it |
@@ -28,7 +28,6 @@
 
 mod calm;
 pub mod commands;
-mod congestion;
 mod damage;
 mod disk;
 pub mod export;
@@ -39,6 +38,7 @@ mod marks;
 pub mod member;
 pub mod number;
 mod promises;
+mod proposals;
 pub mod repair;
 pub mod serve;
 mod trials;
@@ -46,7 +46,7 @@ mod trials;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use lockstep_transport::Listener;
@@ -60,7 +60,9 @@ use crate::blocks::open::LOGS;
 use crate::blocks::store::{Options, Store};
 use crate::catalogue::{CatalogueError, Known, NodeRecord, Numbered, Register, VolumeRecord};
 use crate::chain::config::NodeId;
+use crate::chain::copy_slots::CopySlots;
 use crate::chain::lineage::Lineage;
+use crate::chain::liveness::FailureDetector;
 use crate::client::LocalNode;
 use crate::clock::random;
 use crate::link::{NodeConnection, Progress};
@@ -148,6 +150,9 @@ pub struct Shared {
     /// The other nodes that have said that they have room to spare.
     spare_room: watch::Sender<BTreeSet<NodeId>>,
     promises: std::sync::Mutex<promises::Promises>,
+    proposals: proposals::Proposals,
+    detector: std::sync::Mutex<FailureDetector>,
+    copy_slots: std::sync::Mutex<CopySlots>,
     trials: trials::Trials,
     /// Counts the connections to other nodes.
     connections: Arc<AtomicU64>,
@@ -200,6 +205,14 @@ impl Shared {
 
     fn volumes(&self) -> RwLockReadGuard<'_, BTreeMap<u64, Running>> {
         self.volumes.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn detector(&self) -> MutexGuard<'_, FailureDetector> {
+        self.detector.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn copy_slots(&self) -> MutexGuard<'_, CopySlots> {
+        self.copy_slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Gives a volume's task an event. `false`: this node does not keep the volume.
@@ -301,6 +314,7 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
         }
     }
     let (failures, mut failed) = mpsc::unbounded_channel();
+    let (proposals, proposing) = proposals::Proposals::new(known.clone());
     let shared = Arc::new(Shared {
         me,
         process,
@@ -312,6 +326,9 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
         links: RwLock::default(),
         spare_room: watch::Sender::default(),
         promises: Default::default(),
+        proposals,
+        detector: Default::default(),
+        copy_slots: Default::default(),
         trials: Default::default(),
         connections: Arc::default(),
         volumes: RwLock::default(),
@@ -332,6 +349,7 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
     let exports = watch::Sender::default();
     let mut tasks = JoinSet::new();
     tasks.spawn(known.clone().follow(CATALOGUE_PAUSE));
+    tasks.spawn(proposing);
     tasks.spawn(serve::serve_beside_nbd(plan.listener.0, shared.clone(), exports.subscribe()));
     let asked = shared.clone();
     tasks.spawn(nbd::server::serve_after(plan.nbd.0, exports.subscribe(), move || asked.clone().catch_up()));

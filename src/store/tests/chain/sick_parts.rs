@@ -5,6 +5,7 @@
 
 use lockstep_kernels::random::Random;
 use lockstep_store::chain::config::NodeId;
+use lockstep_store::chain::slowness::{Culprit, Symptom};
 use seeds::seeds;
 
 use crate::links::{mend, texts, whole};
@@ -124,6 +125,56 @@ fn the_rule_finds_a_chain_that_judges_by_pings_or_ignores_the_links_of_its_write
     ] {
         assert!((0..100).any(|seed| serves(seed, fault, bug).is_err()), "{bug:?} with {fault:?}");
     }
+}
+
+/// Checks that a link which comes and goes is named, and costs a writer on one of its ends less than a fifth.
+fn outlasts_flapping(seed: u64, bug: Bug) -> Result<(), String> {
+    let (host, other) = (seed % 3 + 1, (seed + 1 + seed / 3 % 2) % 3 + 1);
+    let (mut world, writer) = in_use(seed, Some(host), bug);
+    let usual = world.keep_writing(writer, 33 * SECOND);
+    world.set_flapping(Some((host, other)));
+    world.keep_writing(writer, 55 * SECOND);
+    world.run_for(0);
+    let then = world.keep_writing(writer, 33 * SECOND);
+    let (changes, culprits) = (world.run_for(0), world.culprits());
+    let is_named = matches!(culprits[..], [Culprit::Link(ends, Symptom::Outages { .. } | Symptom::LateAnswers { .. })] if ends.contains(&host) && ends.contains(&other));
+    let case = format!("seed {seed}: {usual:?}, then {then:?} with {:?} and {culprits:?}", texts(&changes));
+    if !is_named || !changes.is_empty() || 10 * then.writes < 8 * usual.writes {
+        return Err(case);
+    }
+    world.set_flapping(None);
+    mend(world, 40, &case);
+    Ok(())
+}
+
+#[test]
+fn a_link_that_comes_and_goes_is_named_and_avoided() {
+    for seed in seeds!(6) {
+        assert_eq!(outlasts_flapping(seed, Bug::Nothing), Ok(()));
+    }
+    for bug in [Bug::OutagesIgnored, Bug::DetourWithoutProbation] {
+        assert!((0..30).any(|seed| outlasts_flapping(seed, bug).is_err()), "{bug:?}");
+    }
+}
+
+/// The changes of a chain whose nodes all stall for seconds, again and again, and wake at different moments.
+fn changes_in_overload(seed: u64, bug: Bug) -> Vec<String> {
+    let (mut world, writer) = in_use(seed, Some(1), bug);
+    let mut random = Random::new(seed);
+    for _ in 0..10 {
+        let common_ns = random.range(SECOND, 3 * SECOND);
+        (1..=3).for_each(|node| world.stall(node, common_ns + random.range(0, SECOND / 2)));
+        world.keep_writing(writer, 5 * SECOND);
+    }
+    texts(&world.run_for(0))
+}
+
+#[test]
+fn nodes_that_are_all_starved_keep_their_chain() {
+    for seed in seeds!(6) {
+        assert_eq!(changes_in_overload(seed, Bug::Nothing), [""; 0], "seed {seed}");
+    }
+    assert!((0..30).any(|seed| !changes_in_overload(seed, Bug::StarvedNodeBlames).is_empty()));
 }
 
 #[test]

@@ -7,6 +7,7 @@ mod failed_flush;
 mod failing_disk;
 mod holes;
 mod machine_logs;
+mod many_volumes;
 mod old_disks;
 mod scrub;
 mod snapshots;

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::chain::lineage::{Doubt, Lineage};
+use lockstep_store::chain::liveness::{FailureDetector, LateMembers};
 use lockstep_store::chain::manager::{Manager, PATIENCE_NS, Proposal, Reason, Verdict};
-use lockstep_store::chain::node::Status;
+use lockstep_store::chain::node::{Standing, Status};
 use lockstep_store::marks::{Batching, Marks};
 
 use super::released::ReleasedManager;
@@ -30,6 +31,8 @@ pub(super) struct Managing {
     heard_at: BTreeMap<NodeId, u64>,
     /// The process of each node that has last reported directly.
     reporters: BTreeMap<NodeId, u64>,
+    pub detector: FailureDetector,
+    late: LateMembers,
     marks: Batching,
     /// When the mark is looked at next.
     marks_at: u64,
@@ -50,6 +53,8 @@ impl Managing {
             reads_at: 0,
             heard_at,
             reporters,
+            detector: FailureDetector::default(),
+            late: LateMembers::default(),
             marks,
             marks_at: 0,
             doubt: None,
@@ -98,6 +103,11 @@ impl World {
                         manager.set_mark(self.mark);
                     }
                     self.choice.iter().for_each(|choice| manager.set_choice(choice));
+                }
+                if self.bug != Bug::StarvedNodeBlames {
+                    managing.detector.on_tick(now, 65 * MS);
+                    managing.detector.retain_suspects(&mut status.silent, &mut managing.late);
+                    manager.set_starved(managing.detector.is_starved(now));
                 }
                 lineage = manager.needs_lineage(chain, &status).then(|| node.lineage());
                 let reported = manager.report_with(now, chain, status.clone(), lineage.clone());
@@ -191,6 +201,9 @@ impl World {
             Kind::Present(manager) if sender != origin => manager.on_relayed(now, origin, status),
             Kind::Present(manager) => {
                 managing.reporters.insert(origin, process);
+                if matches!(status.standing, Standing::Entering { .. }) && status.epoch == node.config().epoch {
+                    managing.detector.on_answer(now, origin);
+                }
                 manager.on_report(now, origin, status.clone(), lineage);
                 for other in manager.relays(node.config(), origin) {
                     self.send(id, other, Packet::Status(origin, Box::new((status.clone(), None))));

@@ -89,6 +89,12 @@ pub enum Bug {
     JudgedByPings,
     /// A member that was dropped for being slow returns as soon as it answers pings.
     NoProbation,
+    /// A node reports each late ping, also if it has not run itself.
+    StarvedNodeBlames,
+    /// Trials show how long answers take, but not that none come.
+    OutagesIgnored,
+    /// A client returns to a direct link as soon as that answers, however often it has failed.
+    DetourWithoutProbation,
 }
 
 /// The nodes of a schedule with random faults.
@@ -505,6 +511,12 @@ impl World {
                 self.uncut = Some(record.clone());
             }
             _ => {}
+        }
+        let now = self.clock(to);
+        if let (Message::Pong { .. }, Some(managing)) =
+            (&envelope.message, &mut self.nodes.get_mut(&to).unwrap().managing)
+        {
+            managing.detector.on_answer(now, envelope.from);
         }
         self.node_on(to, Input::Message(envelope));
     }

@@ -14,6 +14,8 @@ use crate::network::Packet;
 
 /// A starved host runs for the first time in each period, which is about the second.
 const STARVATION: (u64, u64) = (20 * MS, 600 * MS);
+/// A link that comes and goes is down for the first time, and then up for the second.
+const FLAPPING: (u64, u64) = (3_000 * MS, 8_000 * MS);
 /// The pause of a writer after each write.
 const WRITER_PAUSE: u64 = 200 * MS;
 
@@ -24,10 +26,13 @@ pub(super) struct Slowness {
     /// As the arbiter holds them.
     opinions: Opinions,
     detours: BTreeMap<NodeId, Detours>,
+    /// The link that comes and goes.
+    flapping: Option<(NodeId, NodeId)>,
 }
 
 pub(super) enum Step {
     Starve(NodeId),
+    Flap,
     /// A node's judge looks whether its next trial of another node is due. The last one has ended at that time.
     Rest {
         node: NodeId,
@@ -80,6 +85,17 @@ impl World {
         self.nodes.get_mut(&node).unwrap().sickness.flush_ns = flush_ns;
     }
 
+    /// Lets a link come and go, in a network without other faults. `None` ends that.
+    pub fn set_flapping(&mut self, link: Option<(NodeId, NodeId)>) {
+        self.slowness.as_mut().unwrap().flapping = link;
+        self.at(self.now, What::Slowness(Step::Flap));
+    }
+
+    /// The node does not run for so long.
+    pub fn stall(&mut self, node: NodeId, duration_ns: u64) {
+        self.nodes.get_mut(&node).unwrap().paused_until = self.now + duration_ns;
+    }
+
     /// A client that has claimed the volume, and runs on the host of this node.
     pub fn add_writer(&mut self, host: Option<NodeId>) -> NodeId {
         let id = self.add_idle_client(1);
@@ -130,6 +146,15 @@ impl World {
                     self.at(self.now + period, What::Slowness(step));
                 }
             }
+            Step::Flap => {
+                let Some((one, other)) = self.slowness.as_ref().unwrap().flapping else { return };
+                let was_up = self.network.is_whole();
+                match was_up {
+                    true => self.network.cut(one, other),
+                    false => self.network.mend(),
+                }
+                self.at(self.now + if was_up { FLAPPING.0 } else { FLAPPING.1 }, What::Slowness(step));
+            }
             Step::Rest { node, peer, since } => {
                 let (clock, now) = (self.clock(node), self.now);
                 let due = self.judge(node).filter(|judge| now >= since + judge.pause_ns(clock));
@@ -168,8 +193,9 @@ impl World {
             (&self.nodes[&peer].sickness, self.network.works(node, peer) && self.network.works(peer, node));
         let took_ns = sickness.flush_ns + MS;
         let probe = Probe { number: self.now / (took_ns + 500 * MS), took_ns, was_busy: false };
-        let is_hung = sickness.is_noticed;
+        let (is_hung, bug) = (sickness.is_noticed, self.bug);
         let (after_ns, outcome) = match (self.judge(peer).filter(|_| !is_hung), echo_ns) {
+            _ if !is_linked && bug == Bug::OutagesIgnored => (TRIAL_NS, Outcome::Refused),
             _ if !is_linked => (TRIAL_NS, Outcome::Unconnected),
             (None, _) => (MS, Outcome::Refused),
             (Some(_), None) => (TRIAL_NS, Outcome::Unanswered),
@@ -238,6 +264,9 @@ impl World {
                     let relay = self.slowness.as_ref().unwrap().detours[&client].relay(node);
                     self.fact(if relay.is_some() { "a client takes a detour" } else { "a detour ends" });
                     self.network.reconnect(client, node, relay);
+                    if relay.is_none() && self.bug == Bug::DetourWithoutProbation {
+                        self.slowness.as_mut().unwrap().detours.remove(&client);
+                    }
                     self.clients.get_mut(&client).unwrap().client.on_connection();
                 }
             }
