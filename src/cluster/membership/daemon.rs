@@ -13,6 +13,7 @@ use futures_util::future::{OptionFuture, join};
 use lockstep_arbiter::uri::OWN_CLUSTER;
 use lockstep_hypervisor::output::messages;
 use lockstep_hypervisor::output::wait::{self, Wait};
+use lockstep_os::priority::limit_realtime_share;
 use lockstep_os::task;
 use lockstep_transport::roster::{self, Kind, Member, Roster, SeatState};
 use lockstep_transport::timer::Pulse;
@@ -77,6 +78,7 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
     let listener = listener.with_context(|| format!("cannot listen on TCP port {MEMBER_PORT}"))?;
     let for_newcomers = Arc::new(OnceLock::new());
     let reporter = Reporter::start(Path::new(DATA)).context("cannot start a thread")?;
+    limit_realtime_share().context("cannot start a thread")?;
     clones::set_mark(false);
     let probe =
         CloneProbe::open().inspect_err(|error| note!("warning: cannot look for clones on the link: {error:#}")).ok();
