@@ -267,9 +267,9 @@ impl<'a> Stack<'a> {
         &self.managed.arbiter
     }
 
-    /// Another connection, for an order that runs beside others.
+    /// Another handle with a current view, for an order that runs beside others.
     async fn connect(&self) -> anyhow::Result<Managed> {
-        Managed::open(self.arbiter()).await
+        self.managed.renewed().await.map(|()| self.managed.clone())
     }
 
     /// Each of the `named` services that has a VM, or each of all, after the name of that VM.

@@ -30,11 +30,11 @@ use super::pod_update::{self, Pod};
 use super::settings::Settings;
 use super::start::awaited;
 use super::{Progress, Stack, check, group_of, lone, services_of, together, with_progress};
-use crate::operations::networks;
 use crate::operations::orders::Managed;
 use crate::operations::protect::Mode;
 use crate::operations::safeguard::Safeguard;
 use crate::operations::update::update;
+use crate::operations::{networks, volumes};
 use crate::records::table::stop_timeouts;
 use crate::snapshots::schedules::{self, Omitted};
 use crate::spec::mounts::NamedVolume;
@@ -595,7 +595,7 @@ impl<'a> Plan<'a> {
                 print(&format!("network {name}: created\n"))?;
             }
         }
-        let mut created = BTreeSet::new();
+        let (mut created, mut new_volumes) = (BTreeSet::new(), Vec::new());
         for settings in self.vms() {
             let is_new = !stack.managed.view()?.vms.contains_key(&settings.vm);
             if is_new || (self.options.skips_start && self.options.recreates != Some(false)) {
@@ -603,6 +603,7 @@ impl<'a> Plan<'a> {
                 let request = request.guarded_by(stack.safeguard.as_ref());
                 let written = stack.managed.write(async |managed| request.write(managed).await).await;
                 written.with_context(|| format!("service `{}`", settings.service.name))?;
+                new_volumes.extend(request.new_volumes());
                 stack.managed.renewed().await?;
             }
             if is_new {
@@ -610,6 +611,8 @@ impl<'a> Plan<'a> {
                 created.insert(settings.vm.clone());
             }
         }
+        // The storage nodes work on all of them at once.
+        volumes::wait_for_copies(stack.arbiter(), new_volumes).await?;
         Ok(created)
     }
 

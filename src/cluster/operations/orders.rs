@@ -33,9 +33,10 @@ const SURE_AFTER: Duration = Duration::from_millis(500);
 /// ended by then.
 pub(crate) const STARTED_AFTER: Duration = Duration::from_secs(1);
 
-/// A cluster whose VMs are managed by agents.
+/// A cluster whose VMs are managed by agents. Its clones share one connection.
+#[derive(Clone)]
 pub struct Managed {
-    following: Following,
+    following: Arc<Following>,
     location: String,
     pub(crate) arbiter: ArbiterUri,
     /// Writes orders for the agents.
@@ -91,7 +92,7 @@ impl Managed {
         reader::read_any(&sessions).await?;
         let location = sessions.location().to_owned();
         let managed = Managed {
-            following: Following::start(sessions.clone()),
+            following: Arc::new(Following::start(sessions.clone())),
             location,
             arbiter: arbiter.clone(),
             writer: Writer::new(sessions).patient(),

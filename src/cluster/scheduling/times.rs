@@ -53,6 +53,10 @@ const DISK_NS: u64 = 3_000_000_000;
 /// How long a replica may take to leave before the agent checks whether to kill it.
 pub const LEAVING_NS: u64 = 3_000_000_000;
 
+/// Pause before a silent replica is asked again what its guest needs. It may only be starved, but a hung one must not delay
+/// every decision.
+const ASK_AGAIN_NS: u64 = 10_000_000_000;
+
 /// How long after a crash a guest is booted again. The time doubles with each further crash in a row, up to
 /// [`RESTART_DOUBLINGS`] times.
 pub const RESTART_NS: u64 = 1_000_000_000;
@@ -109,9 +113,10 @@ pub struct Times {
     generations: BTreeMap<String, u64>,
     /// The kind of host that has run each VM last. Its record is gone when a restore needs it.
     runners: BTreeMap<String, Kind>,
-    /// What running guests need of their hosts, as far as their replicas were asked, and in which generation that was.
+    /// What running guests need of their hosts, as far as their replicas have answered.
     needs: BTreeMap<String, PairStatus>,
-    asked: BTreeMap<String, u64>,
+    /// In which generation they were asked last, and when.
+    asked: BTreeMap<String, (u64, u64)>,
     cut_off: BTreeMap<String, u64>,
     /// Hosts whose disks hang or fail, and those whose disks have no fault.
     broken_disks: BTreeMap<String, u64>,
@@ -247,7 +252,7 @@ impl Times {
         let generations: BTreeMap<_, _> = view.vms.iter().map(|(name, vm)| (name.clone(), vm.generation())).collect();
         self.lost.retain(|vm, _| self.generations.get(vm) == generations.get(vm));
         self.generations = generations;
-        self.asked.retain(|vm, generation| {
+        self.asked.retain(|vm, (generation, _)| {
             view.vms.get(vm).and_then(Vm::runner).is_some_and(|it| it.generation == *generation)
         });
         self.needs.retain(|vm, _| self.asked.contains_key(vm));
@@ -299,9 +304,14 @@ impl Times {
         Times { needs, ..Times::default() }
     }
 
-    /// True once in each generation, so that a hung replica delays only one decision.
+    /// True once in each generation, and then after each [`ASK_AGAIN_NS`] until the replica has answered.
     pub(crate) fn begins_to_ask(&mut self, vm: &str, runner: &Replica) -> bool {
-        self.asked.insert(vm.into(), runner.generation).is_none()
+        let is_due = |(_, at_ns): &(u64, u64)| !self.needs.contains_key(vm) && self.long(Some(at_ns), ASK_AGAIN_NS);
+        let begins = self.asked.get(vm).is_none_or(is_due);
+        if begins {
+            self.asked.insert(vm.into(), (runner.generation, self.now_ns));
+        }
+        begins
     }
 
     pub(crate) fn note_needs(&mut self, needs: BTreeMap<String, PairStatus>) {
@@ -394,6 +404,19 @@ mod tests {
     use super::*;
     use crate::spec::{Guest, Image, Spec};
     use crate::state::Versioned;
+
+    #[test]
+    fn a_silent_replica_is_asked_again_until_it_answers() {
+        let (mut view, mut times) = (View::default(), Times::default());
+        let runner = Replica { role: Role::Primary, generation: 1, ..Replica::default() };
+        view.vms.insert("vm".into(), Vm { sides: vec![runner.clone()], ..Vm::default() });
+        let asks = [0, 1, 10, 11, 99].map(|seconds| {
+            times.look(seconds * 1_000_000_000, &view);
+            times.note_needs(BTreeMap::from_iter((seconds > 10).then(|| ("vm".into(), PairStatus::default()))));
+            times.begins_to_ask("vm", &runner)
+        });
+        assert_eq!(asks, [true, false, true, false, false]);
+    }
 
     #[test]
     fn a_large_kernel_or_image_gets_more_time_to_start() {

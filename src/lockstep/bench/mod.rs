@@ -117,6 +117,13 @@ pub const MEASUREMENTS: &[Measurement] = &[
         run: cluster::restore::run,
     },
     Measurement {
+        name: cluster::services::NAME,
+        about: "3 and 30 services in it: `compose up`, a power cut, a host's loss, and processor time (only if named; \
+                needs root and busybox-static)",
+        by_name_only: true,
+        run: cluster::services::run,
+    },
+    Measurement {
         name: cluster::network::NAME,
         about: "a network between two of its VMs, beside `forward` (only if named; needs root, redis-server and python3)",
         by_name_only: true,

@@ -3,7 +3,7 @@
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Context;
@@ -111,6 +111,11 @@ impl Cluster {
         self.directory.path()
     }
 
+    /// The home directory of a computer's user.
+    pub fn home(&self, computer: usize) -> PathBuf {
+        self.directory().join(computer.to_string()).join("home")
+    }
+
     /// A computer's network.
     pub fn network(&self, computer: usize) -> Namespace {
         if computer == OPERATOR { self.site.client() } else { self.site.host(computer) }
@@ -124,7 +129,7 @@ impl Cluster {
         command
             .env("DOCKER_HOST", "unix:///nonexistent")
             .env(lockstep_cluster::local_system::trials::SKIP_VARIABLE, "1");
-        command.env("HOME", self.directory().join(computer.to_string()).join("home"));
+        command.env("HOME", self.home(computer));
         // Otherwise each host would choose by itself, and a report could name another back end than it has measured.
         command.env(backend::VARIABLE, Backend::current().name()).envs(self.environment.iter().copied());
         let words: Vec<&str> = words.into_iter().collect();

@@ -159,6 +159,19 @@ pub fn directory(vm: &str, sessions: Arc<Sessions>) -> Directory {
     })
 }
 
+/// Gives `spec` the address that its VM has by the `known` specification, if it joins no further network. Such a write
+/// needs no [`Reading`], so the services of a project do not overtake each other. Returns whether that is so.
+pub(super) fn readmit(known: &Spec, spec: &mut Spec) -> bool {
+    let all = (membership_of(spec), membership_of(&known.at_next_boot()), memberships(known).next());
+    let (Some(mut wanted), Some(next), Some(first)) = all else { return false };
+    let is_member = wanted.networks.keys().all(|name| next.networks.contains_key(name));
+    if is_member {
+        wanted.address = first.address;
+        spec.net = Some(Card::member(&wanted));
+    }
+    is_member
+}
+
 /// The networks, and a state of the cluster that is no older than their record.
 pub(crate) struct Reading {
     record: Option<Versioned<Record>>,
@@ -274,6 +287,16 @@ mod tests {
 
     fn spec(membership: &Membership) -> Spec {
         Spec { net: Some(Card::member(membership)), ..Spec::default() }
+    }
+
+    #[test]
+    fn only_a_vm_that_joins_a_network_needs_the_record() {
+        let member = |vm, network: &str| spec(&Membership::new(vm, [(network.into(), [].into())].into()));
+        let (known, mut wanted) = (member("with another address", "app"), member("db", "app"));
+        assert_ne!(wanted, known);
+        assert!(readmit(&known, &mut wanted));
+        assert_eq!(wanted, known);
+        assert!(!readmit(&known, &mut member("db", "other")) && !readmit(&Spec::default(), &mut wanted));
     }
 
     #[test]

@@ -25,7 +25,7 @@ use self::found::Found;
 #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
 pub(crate) use self::image::send;
 use self::modes::Records;
-use super::networks::Reading;
+use super::networks::{Reading, readmit};
 use super::orders::{Managed, Until};
 use super::safeguard::Safeguard;
 use super::safeguard::cause::have_same_image;
@@ -64,7 +64,7 @@ pub enum Mode {
     Update,
     /// The same, and the change applies to the [previous](Spec::previous) settings.
     Rollback,
-    /// The VM is new, and does not boot yet.
+    /// The VM is new, and does not boot yet. So its new volumes are not awaited: see [`Request::new_volumes`].
     Create,
     /// As [`Change`](Self::Change), but the VM may also get or lose its log at its next boot.
     NextBoot,
@@ -106,14 +106,35 @@ pub struct Request<'a> {
     pub backup: Option<&'a str>,
     /// The image that the hosts have got in an earlier attempt.
     sent: OnceLock<Image>,
+    new_volumes: OnceLock<Vec<String>>,
     safeguard: Option<&'a Safeguard>,
 }
 
 impl<'a> Request<'a> {
     /// A change of the VM with this name.
     pub fn new(vm: &'a str, mode: Mode, change: &'a dyn Change) -> Self {
-        let (root, mounts, method, disk, restart_policy, primary, backup, sent) = Default::default();
-        Request { vm, mode, change, root, mounts, method, disk, restart_policy, primary, backup, sent, safeguard: None }
+        let (root, mounts, method, disk, restart_policy, primary, backup, sent, new_volumes, safeguard) =
+            Default::default();
+        Request {
+            vm,
+            mode,
+            change,
+            root,
+            mounts,
+            method,
+            disk,
+            restart_policy,
+            primary,
+            backup,
+            sent,
+            new_volumes,
+            safeguard,
+        }
+    }
+
+    /// After a write with [`Mode::Create`], the volumes whose copies the caller must wait for before the VM boots.
+    pub fn new_volumes(self) -> Vec<String> {
+        self.new_volumes.into_inner().unwrap_or_default()
     }
 
     /// The same request, with a snapshot before it lets a new image boot.
@@ -212,7 +233,12 @@ impl<'a> Request<'a> {
             }
         }
         // Only a volume that is named now is created: an empty one must not take the place of one that was deleted.
-        volumes::provide_replicated(&managed.arbiter, &self.mounts.named).await?;
+        let new_volumes = volumes::order_replicated(&managed.arbiter, &self.mounts.named).await?;
+        match self.mode {
+            // A later attempt finds the volumes of the first.
+            Mode::Create => _ = self.new_volumes.set(new_volumes),
+            _ => volumes::wait_for_copies(&managed.arbiter, new_volumes).await?,
+        }
         let spec = (&spec, found.vm.spec.as_ref().map(|before| before.version));
         let placement = placement.as_ref().map(|new| (new, found.vm.placement.as_ref().map(|before| before.version)));
         Ok(managed.writer.specify_with(name, spec, placement, networks).await?)
@@ -257,6 +283,7 @@ impl<'a> Request<'a> {
         conflicts::check_network(view, name, &wanted)?;
         conflicts::check_releases(view, &wanted)?;
         let networks = match wanted.net.as_ref().and_then(Card::membership) {
+            Some(_) if found.vm.spec.as_ref().is_some_and(|known| readmit(&known.is, &mut wanted)) => None,
             Some(_) => Some(Reading::of(managed).await?.admit(name, &mut wanted)?),
             None => None,
         };

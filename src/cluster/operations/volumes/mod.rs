@@ -70,27 +70,52 @@ pub fn least_used(catalogue: &Catalogue, unreachable: &[NodeId]) -> Vec<NodeId> 
 
 /// Waits until all nodes of a new volume have it, or says that some do not.
 pub async fn wait_for_chain(known: &Known, name: &str) -> anyhow::Result<()> {
-    let formed = async {
-        loop {
-            let newest = known.newest();
-            let volume = newest.catalogue.volume(name)?;
-            if volume.chain.copies() == volume.nodes.len() {
-                return anyhow::Ok(());
+    wait_for_chains(known, vec![name.into()]).await
+}
+
+/// The same for several volumes. The timeout begins anew with each one that is complete.
+async fn wait_for_chains(known: &Known, mut names: Vec<String>) -> anyhow::Result<()> {
+    while !names.is_empty() {
+        let progress = async {
+            loop {
+                let (newest, mut left) = (known.newest(), Vec::new());
+                for name in &names {
+                    let volume = newest.catalogue.volume(name)?;
+                    left.extend((volume.chain.copies() != volume.nodes.len()).then(|| name.clone()));
+                }
+                if left.len() < names.len() {
+                    return anyhow::Ok(left);
+                }
+                sleep(POLL_PAUSE).await;
+                known.renew().await?;
             }
-            sleep(POLL_PAUSE).await;
-            known.renew().await?;
-        }
-    };
-    timeout(CHAIN_PATIENCE, formed).await.unwrap_or_else(|_| {
+        };
+        let Ok(left) = timeout(CHAIN_PATIENCE, progress).await else { break };
+        names = left?;
+    }
+    for name in names {
         note!("some nodes of `{name}` have not joined its chain yet (see lockstep volume status {name})");
-        Ok(())
-    })
+    }
+    Ok(())
 }
 
 /// Creates those of the volumes that the storage nodes lack, and enlarges those that are smaller than they ask for.
 pub async fn provide_replicated(arbiter: &ArbiterUri, volumes: &[NamedVolume]) -> anyhow::Result<()> {
-    if volumes.is_empty() {
+    wait_for_copies(arbiter, order_replicated(arbiter, volumes).await?).await
+}
+
+/// The second half of [`provide_replicated`]: waits for the copies of these volumes.
+pub(crate) async fn wait_for_copies(arbiter: &ArbiterUri, names: Vec<String>) -> anyhow::Result<()> {
+    if names.is_empty() {
         return Ok(());
+    }
+    wait_for_chains(&Known::read(lockstep_arbiter::catalogue::open(arbiter)?).await?, names).await
+}
+
+/// The first half: changes the catalogue. Returns the volumes whose copies a VM must wait for.
+pub(super) async fn order_replicated(arbiter: &ArbiterUri, volumes: &[NamedVolume]) -> anyhow::Result<Vec<String>> {
+    if volumes.is_empty() {
+        return Ok(Vec::new());
     }
     let known = Known::read(lockstep_arbiter::catalogue::open(arbiter)?).await.with_context(|| arbiter.to_string())?;
     let catalogue = known.newest().catalogue.clone();
@@ -127,13 +152,10 @@ pub async fn provide_replicated(arbiter: &ArbiterUri, volumes: &[NamedVolume]) -
             1 => note!("created the volume `{name}`. There is one storage node: the volume is lost with its disk"),
             _ => note!("created the volume `{name}` on {copies} storage nodes"),
         }
-        wait_for_chain(&known, &name).await?;
     }
     // Hosts may just have joined. Until one of them has a copy, the VM would not survive the loss of the first.
-    for NamedVolume { name, .. } in volumes {
-        if catalogue.volumes.get(name).is_some_and(|volume| volume.chain.copies() < volume.nodes.len().min(2)) {
-            wait_for_chain(&known, name).await?;
-        }
-    }
-    Ok(())
+    let lacks_copies = |name: &String| {
+        catalogue.volumes.get(name).is_none_or(|volume| volume.chain.copies() < volume.nodes.len().min(2))
+    };
+    Ok(volumes.iter().map(|volume| volume.name.clone()).filter(lacks_copies).collect())
 }

@@ -10,6 +10,7 @@ pub mod page;
 pub mod requests;
 pub mod restore;
 mod servers;
+pub mod services;
 pub mod speed;
 mod threads;
 mod usage;

@@ -22,14 +22,24 @@ pub fn newest_snapshot(cluster: &Cluster, vm: &str) -> anyhow::Result<Option<Sna
     Ok(snapshots.into_iter().filter(|snapshot| snapshot.entry > 0).max_by_key(|snapshot| snapshot.entry))
 }
 
+/// The records of all VMs, if all are protected.
+fn all_protected(cluster: &Cluster) -> Option<Vec<Value>> {
+    let listed = cluster.lockstep(OPERATOR, ["vms", "--json"]).ok()?.succeeds().ok()?;
+    let vms: Vec<Value> = listed.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
+    vms.iter().all(|vm| vm["condition"] == "protected").then_some(vms)
+}
+
 /// Waits until all VMs are protected, and returns the record of one.
 pub fn protected(cluster: &Cluster, name: &str) -> anyhow::Result<Value> {
-    eventually("all VMs are protected", || {
-        let listed = cluster.lockstep(OPERATOR, ["vms", "--json"]).ok()?.succeeds().ok()?;
-        let vms: Vec<Value> = listed.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
-        let are_protected = vms.iter().all(|vm| vm["condition"] == "protected");
-        vms.into_iter().find(|vm| are_protected && vm["name"] == name)
-    })
+    eventually("all VMs are protected", || all_protected(cluster)?.into_iter().find(|vm| vm["name"] == name))
+}
+
+/// Waits until all VMs are protected, and none has a replica on this host.
+pub fn protected_without(cluster: &Cluster, host: &str) -> anyhow::Result<()> {
+    let uses_host =
+        |vm: &Value| vm["runs_on"] == host || vm["backups"].as_array().into_iter().flatten().any(|it| it == host);
+    let look = || all_protected(cluster).filter(|vms| !vms.iter().any(uses_host)).map(drop);
+    eventually(&format!("all VMs are protected without {host}"), look)
 }
 
 /// The host that runs a protected VM, and the bytes that it has logged.
