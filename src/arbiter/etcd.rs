@@ -31,7 +31,7 @@ use super::ensemble::{Ensemble, Health, Io, Server, Silence, Trouble};
 use super::register::{Flaw, from_text, to_text};
 use super::standing::{Standing, check_claim, check_vm, gone};
 use super::uri::{ArbiterUri, Credentials, EnsembleUri};
-use super::{Arbiter, ArbiterError, Claim, SharedValue, Verdict, names};
+use super::{Arbiter, ArbiterError, Claim, Expected, SharedValue, Verdict, names};
 
 /// Time limit for connecting.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(1);
@@ -381,7 +381,7 @@ impl Arbiter for Etcd {
         })
     }
 
-    fn compare_and_set(&self, vm: &str, expected: Option<u64>, claim: &Claim) -> Result<Verdict, ArbiterError> {
+    fn replace(&self, vm: &str, expected: Expected, claim: &Claim) -> Result<Verdict, ArbiterError> {
         check_claim(expected, claim)?;
         let (register, claim) = (self.register(vm)?, claim.clone());
         self.ensemble.ask(move |member| {
@@ -428,7 +428,7 @@ impl Register {
         self.found(member.request("/v3/kv/range", self.get()).await?)
     }
 
-    async fn compare_and_set(&self, member: &Member, expected: Option<u64>, claim: &Claim) -> Result<Verdict, Trouble> {
+    async fn compare_and_set(&self, member: &Member, expected: Expected, claim: &Claim) -> Result<Verdict, Trouble> {
         let mut held = self.held(member).await?;
         loop {
             match Standing::of(held.as_ref().map(|(claim, _)| claim), expected, claim) {

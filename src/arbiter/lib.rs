@@ -9,7 +9,7 @@
 //! | [`etcd`] | keys of an etcd cluster |
 //!
 //! An arbiter also keeps values that decide nothing: the [`catalogue`] of the storage nodes and their volumes, and the
-//! events of each VM ([`Arbiter::events`]).
+//! events of each VM ([`Arbiter::events`]). A cluster remembers the generations of the VMs that it has [`removed`].
 //!
 //! [`uri`] parses the address that a user gives, and [`open`] opens it. [`ensemble`] sends requests to the two
 //! services; it tolerates servers that are dead or silent.
@@ -22,6 +22,7 @@ pub mod etcd;
 pub mod names;
 pub mod register;
 mod released;
+pub mod removed;
 mod shared_value;
 pub mod standing;
 pub mod uri;
@@ -52,6 +53,59 @@ pub struct Claim {
     pub control: Option<String>,
 }
 
+/// The host name in a [placeholder](Claim::placeholder). Release 0.8 shows it.
+const NO_HOST: &str = "(none)";
+
+impl Claim {
+    /// The first value of the register of a VM that begins above a [`removed`] one. No process has won it.
+    pub fn placeholder(generation: u64) -> Self {
+        Claim { generation, host: 0, host_name: NO_HOST.into(), shared_with: None, control: None }
+    }
+
+    /// Whether this is a [placeholder](Self::placeholder).
+    pub fn is_placeholder(&self) -> bool {
+        self.host == 0 && self.host_name == NO_HOST
+    }
+
+    /// Whether the process with this number has won the generation, or shares it.
+    pub fn names(&self, process: u64) -> bool {
+        self.host == process || self.shared_with == Some(process)
+    }
+}
+
+/// What a register must hold for a claim to replace it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Expected {
+    /// Nothing.
+    Empty,
+    /// This generation, whoever has won it. A boot or a restore had no part in it.
+    Generation(u64),
+    /// This generation of the claimant's own pair. If another process has won it, the register is that of another VM
+    /// with the same name.
+    OwnPair {
+        /// The generation.
+        generation: u64,
+        /// The number of the other replica's process, if there was one.
+        peer: Option<u64>,
+    },
+}
+
+impl Expected {
+    /// The generation. `None`: the register must be empty.
+    pub fn generation(self) -> Option<u64> {
+        match self {
+            Expected::Empty => None,
+            Expected::Generation(generation) | Expected::OwnPair { generation, .. } => Some(generation),
+        }
+    }
+}
+
+impl From<Option<u64>> for Expected {
+    fn from(generation: Option<u64>) -> Self {
+        generation.map_or(Expected::Empty, Expected::Generation)
+    }
+}
+
 /// The most bytes in the name of a VM or a host. With an extension it must still fit into a file name.
 pub const MAX_NAME: usize = 200;
 
@@ -66,8 +120,8 @@ pub fn is_name(name: &str) -> bool {
 pub enum Verdict {
     /// The register holds the claim, durably. This call or an earlier one set it.
     Won,
-    /// Another process holds the generation, or a later one: this claim. The caller's claim may have been set before,
-    /// and replaced since.
+    /// Another process holds the generation or a later one, or the register is that of another VM: this claim. The
+    /// caller's claim may have been set before, and replaced since.
     Lost(Claim),
 }
 
@@ -177,14 +231,23 @@ pub trait Arbiter: Send + Sync {
     #[doc(hidden)]
     fn defer_if_link_is_sick(&self, _vm: &str) {}
 
-    /// Sets the register of `vm` to `claim` if it holds the generation `expected`. `claim` must have the next
-    /// generation. With `expected` = `None`, the register must be empty, and the claim has generation 1, or the one
-    /// that a lost register held.
+    /// Sets the register of `vm` to `claim` if it holds what is `expected`. `claim` must have the next generation. For
+    /// an empty register, that is the one after [`start_of`](Self::start_of), or the one that a lost register held.
     ///
     /// The operation is atomic among all hosts, and durable when it returns [`Verdict::Won`]. The same claim may be
     /// made any number of times: if the register holds it already, it has won. If the register holds less than
     /// `expected`, it has lost data, and there is no verdict ([`ArbiterError::Gone`]).
-    fn compare_and_set(&self, vm: &str, expected: Option<u64>, claim: &Claim) -> Result<Verdict, ArbiterError>;
+    fn replace(&self, vm: &str, expected: Expected, claim: &Claim) -> Result<Verdict, ArbiterError>;
+
+    /// [Replaces](Self::replace) the generation `expected`, whoever has won it. `None`: the register must be empty.
+    fn compare_and_set(&self, vm: &str, expected: Option<u64>, claim: &Claim) -> Result<Verdict, ArbiterError> {
+        self.replace(vm, expected.into(), claim)
+    }
+
+    /// The generation after which a new VM of this name begins. Only a cluster has [`removed`] VMs.
+    fn start_of(&self, _vm: &str) -> Result<u64, ArbiterError> {
+        Ok(0)
+    }
 
     /// The value for the newest events of `vm`. It is for people, and decides nothing.
     fn events(&self, vm: &str) -> Result<Arc<dyn SharedValue>, ArbiterError>;

@@ -35,6 +35,12 @@ pub fn events_path(root: &str, vm: &str) -> String {
     format!("{}/events", vm_path(root, vm))
 }
 
+/// The path of the record of a cluster's removed VMs below `root`. Arbiters show nodes that are named like a register to
+/// all users of their host, who need this one for the status.
+pub fn removed_path(root: &str) -> String {
+    format!("{root}/removed/generation")
+}
+
 /// The path of a cluster's roster below `root`.
 pub fn roster_path(root: &str) -> String {
     format!("{root}/roster")

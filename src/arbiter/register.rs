@@ -21,7 +21,7 @@
 //! the other one created.
 
 use super::standing::{Standing, check_claim, check_vm, gone};
-use super::{Arbiter, ArbiterError, Claim, SharedValue, Verdict, catalogue::ValueFile};
+use super::{Arbiter, ArbiterError, Claim, Expected, SharedValue, Verdict, catalogue::ValueFile};
 use crate::versioned_file::{Directory, Folder, Published, Version, VersionedFile, VersionedFileError};
 use std::fmt::Write as _;
 use std::fs;
@@ -50,6 +50,9 @@ pub enum Flaw {
     /// It is not text.
     #[error("it is not UTF-8 text")]
     Text,
+    /// The record of the removed VMs cannot be decoded.
+    #[error("it is no record of removed VMs")]
+    RemovedVms,
     /// The checksum is missing or wrong: the file was not fully written, or was edited by hand.
     #[error("its checksum is missing or wrong")]
     Checksum,
@@ -199,7 +202,7 @@ impl<D: Directory + Clone> Arbiter for RegisterFile<D> {
         }
     }
 
-    fn compare_and_set(&self, vm: &str, expected: Option<u64>, claim: &Claim) -> Result<Verdict, ArbiterError> {
+    fn replace(&self, vm: &str, expected: Expected, claim: &Claim) -> Result<Verdict, ArbiterError> {
         check_claim(expected, claim)?;
         let versions = self.versions(vm)?;
         let version = Version { number: claim.generation, bytes: to_text(vm, claim).into_bytes() };

@@ -12,6 +12,9 @@
 //! leader, which may have been deposed without knowing it yet.)
 //!
 //! The first read of a claim needs no barrier: if it is old, the conditional write fails.
+//!
+//! A node that is deleted and created again repeats its versions. So the write also depends on the version of the record
+//! of [removed VMs](crate::removed), which is read before the register.
 
 mod long_packets;
 mod lookout;
@@ -32,10 +35,11 @@ use zookeeper_client as zk;
 pub use self::server_session::ServerSession;
 use self::server_session::{CONNECT_PATIENCE, News, Pace, REPLICA_SESSION_TIMEOUT, SESSION_TIMEOUT};
 use super::ensemble::{Ensemble, Io, Server, Silence, Trouble};
-use super::register::{from_text, to_text};
+use super::register::{Flaw, from_text, to_text};
+use super::removed::RemovedVms;
 use super::standing::{Standing, check_claim, check_vm, gone};
 use super::uri::{ArbiterUri, EnsembleUri};
-use super::{Arbiter, ArbiterError, Claim, SharedValue, Verdict, names};
+use super::{Arbiter, ArbiterError, Claim, Expected, SharedValue, Verdict, names};
 
 /// An open session.
 #[derive(Clone)]
@@ -233,6 +237,8 @@ struct Node {
 struct Register {
     node: Node,
     vm: String,
+    /// The record of the removed VMs.
+    removed: Node,
 }
 
 impl ZooKeeper {
@@ -251,7 +257,9 @@ impl ZooKeeper {
         check_vm(vm)?;
         let root = self.sessions.root().to_owned();
         let path = names::register_path(&root, vm);
-        Ok(Register { node: Node { root, path, location: self.location() }, vm: vm.into() })
+        let node = Node { root, path, location: self.location() };
+        let removed = Node { path: names::removed_path(&node.root), ..node.clone() };
+        Ok(Register { node, vm: vm.into(), removed })
     }
 }
 
@@ -302,12 +310,26 @@ impl Arbiter for ZooKeeper {
         let _ = ended.recv();
     }
 
-    fn compare_and_set(&self, vm: &str, expected: Option<u64>, claim: &Claim) -> Result<Verdict, ArbiterError> {
+    fn replace(&self, vm: &str, expected: Expected, claim: &Claim) -> Result<Verdict, ArbiterError> {
         check_claim(expected, claim)?;
         let (register, claim) = (self.register(vm)?, claim.clone());
         self.sessions.ensemble.ask(move |link| {
             let (register, claim) = (register.clone(), claim.clone());
             async move { link.during(async |session| register.compare_and_set(session, expected, &claim).await).await }
+        })
+    }
+
+    fn start_of(&self, vm: &str) -> Result<u64, ArbiterError> {
+        let register = self.register(vm)?;
+        self.sessions.ensemble.ask(move |link| {
+            let register = register.clone();
+            async move {
+                let removed = link.during(async |session| {
+                    register.node.barrier(session).await?;
+                    register.removed_vms(session).await
+                });
+                Ok(removed.await?.start_of(&register.vm))
+            }
         })
     }
 
@@ -332,22 +354,49 @@ impl Register {
         let Some((bytes, version)) = self.node.read(session).await? else { return Ok(None) };
         match from_text(&self.vm, &bytes) {
             Ok(claim) => Ok(Some((claim, version))),
-            Err(flaw) => {
-                let path = format!("{} ({})", self.node.path, self.node.location).into();
-                Err(Trouble::Final(ArbiterError::Corrupt { path, flaw }))
-            }
+            Err(flaw) => Err(self.node.corrupt(flaw)),
         }
     }
 
-    async fn compare_and_set(
+    async fn removed_vms(&self, session: &Session) -> Result<RemovedVms, Trouble> {
+        let (bytes, _) = self.removed.read(session).await?.unwrap_or_default();
+        RemovedVms::from_bytes(&bytes).map_err(|_| self.removed.corrupt(Flaw::RemovedVms))
+    }
+
+    /// Writes the claim if the register still has `version`, and the record of the removed VMs still has `removals`.
+    /// `None`: that node does not exist. Returns false if one of them has changed.
+    async fn write(
         &self,
         session: &Session,
-        expected: Option<u64>,
+        [version, removals]: [Option<i32>; 2],
         claim: &Claim,
-    ) -> Result<Verdict, Trouble> {
+    ) -> Result<bool, Trouble> {
+        let (path, bytes) = (&self.node.path, to_text(&self.vm, claim).into_bytes());
+        let Some(removals) = removals else { return self.node.write(session, version, &bytes).await };
+        let write = async {
+            let mut transaction = session.client.new_multi_writer();
+            transaction.add_check_version(&self.removed.path, removals)?;
+            if version.is_some() {
+                transaction.add_set_data(path, &bytes, version)?;
+            } else {
+                session.client.mkdir(&names::vm_path(&self.node.root, &self.vm), &session.persistent()).await?;
+                transaction.add_create(path, &bytes, &session.persistent())?;
+            }
+            transaction.commit().await.map_err(zk::Error::from)
+        };
+        match write.await {
+            Ok(_) => Ok(true),
+            Err(zk::Error::BadVersion | zk::Error::NoNode | zk::Error::NodeExists) => Ok(false),
+            Err(error) => Err(self.node.trouble(error)),
+        }
+    }
+
+    async fn compare_and_set(&self, session: &Session, expected: Expected, claim: &Claim) -> Result<Verdict, Trouble> {
         // Whether the next read follows a barrier, and is new enough for a verdict. Only the first one does not.
         let mut fresh = false;
         loop {
+            // The request is sent at once, so it shares a round trip with the next one.
+            let removals = session.client.check_stat(&self.removed.path);
             let held = match self.held(session).await {
                 // The damage may have been repaired since; this server may not know it yet.
                 Err(Trouble::Final(_)) if !fresh => {
@@ -358,9 +407,14 @@ impl Register {
                 held => held?,
             };
             let (held, version) = held.map_or((None, None), |(claim, version)| (Some(claim), Some(version)));
-            match Standing::of(held.as_ref(), expected, claim) {
+            let removals = removals.await.map_err(|error| self.removed.trouble(error))?.map(|stat| stat.version);
+            let floor = match (&held, removals) {
+                (None, Some(_)) => self.removed_vms(session).await?.beats(&self.vm, claim.generation),
+                (Some(_), _) | (None, None) => None,
+            };
+            match Standing::of(held.or(floor).as_ref(), expected, claim) {
                 Standing::Next => {
-                    if self.node.write(session, version, to_text(&self.vm, claim).as_bytes()).await? {
+                    if self.write(session, [version, removals], claim).await? {
                         return Ok(Verdict::Won);
                     }
                 }
@@ -416,6 +470,10 @@ impl Node {
             Err(zk::Error::BadVersion | zk::Error::NoNode) => Ok(false),
             Err(error) => Err(error),
         }
+    }
+
+    fn corrupt(&self, flaw: Flaw) -> Trouble {
+        Trouble::Final(ArbiterError::Corrupt { path: format!("{} ({})", self.path, self.location).into(), flaw })
     }
 
     fn trouble(&self, error: zk::Error) -> Trouble {

@@ -131,7 +131,7 @@ impl Backup {
     /// The successor of hosts that were all lost. It has no machine before the driver makes one from the machine log,
     /// after [`Action::GoLive`].
     pub fn successor(me: Identity, settings: Settings) -> Self {
-        let (election, _) = Election::first(settings.only_after);
+        let (election, _) = Election::first(settings.only_after, settings.starts_after);
         Self::with(ReplicaCommon::new(me, settings), State::Asking(election))
     }
 

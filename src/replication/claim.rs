@@ -4,7 +4,7 @@
 //! [`Answer::Unreachable`]. It is safe to repeat a claim whose outcome is unknown: if the register already holds this
 //! host's claim, the claim counts as won.
 
-use lockstep_arbiter::{ArbiterError, Claim, Verdict};
+use lockstep_arbiter::{ArbiterError, Claim, Expected, Verdict};
 
 /// A question to the arbiter about the VM's register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -20,6 +20,30 @@ pub enum Question {
         /// The host that shares the generation; see [`Claim::shared_with`].
         shared_with: Option<u64>,
     },
+}
+
+/// The last generation in which a replica had a part, and its peer in it. They tell the register of its own VM from that
+/// of a later VM with the same name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct OwnPair {
+    /// 0: none.
+    generation: u64,
+    peer: Option<u64>,
+}
+
+impl OwnPair {
+    /// Notes the replica's generation (0: none), and the number of its peer's process. A peer that is lost still counts.
+    pub fn note(&mut self, generation: u64, peer: Option<u64>) {
+        if generation > 0 {
+            *self = OwnPair { generation, peer: peer.or(self.peer.filter(|_| generation == self.generation)) };
+        }
+    }
+
+    /// What the register must hold for this replica to replace the generation `expected`.
+    pub fn expects(self, expected: Option<u64>) -> Expected {
+        let OwnPair { generation, peer } = self;
+        if expected == Some(generation) { Expected::OwnPair { generation, peer } } else { expected.into() }
+    }
 }
 
 /// The arbiter's answer.
@@ -78,6 +102,8 @@ pub struct Election {
     question: Question,
     /// When to ask again, ns; `None` while waiting for the answer.
     again_at: Option<u64>,
+    /// An empty register is claimed for the generation after this one.
+    start: u64,
     /// Whether the first claim was on an empty register.
     is_first: bool,
     /// Whether the question was asked before, so that an earlier claim may still take effect at any time.
@@ -86,13 +112,15 @@ pub struct Election {
 
 impl Election {
     /// For the first generation of a VM that starts. Claims the generation after the one in the register; with
-    /// `only_after`, only if the register holds that generation (0: is empty).
-    pub fn first(only_after: Option<u64>) -> (Self, Question) {
+    /// `only_after`, only if the register holds that generation (0: is empty). An empty register is claimed for the
+    /// generation after `start`.
+    pub fn first(only_after: Option<u64>, start: u64) -> (Self, Question) {
         let claim = |held: u64| {
             let expected = (held > 0).then_some(held);
-            Question::Claim { expected, generation: held.saturating_add(1), shared_with: None }
+            Question::Claim { expected, generation: expected.unwrap_or(start).saturating_add(1), shared_with: None }
         };
-        Self::ask(only_after.map_or(Question::Read, claim))
+        let (election, question) = Self::ask(only_after.map_or(Question::Read, claim));
+        (Election { start, ..election }, question)
     }
 
     /// For the generation after `generation`, which this host shares with its peer.
@@ -113,7 +141,7 @@ impl Election {
 
     fn ask(question: Question) -> (Self, Question) {
         let is_first = matches!(question, Question::Claim { expected: None, .. });
-        (Election { question, again_at: None, is_first, repeated: false }, question)
+        (Election { question, again_at: None, start: 0, is_first, repeated: false }, question)
     }
 
     /// The question that was asked last, or is to be asked next.
@@ -128,7 +156,7 @@ impl Election {
         }
         match (answer, self.question) {
             (Answer::Holds(held), Question::Read) => {
-                let generation = held.unwrap_or(0).saturating_add(1);
+                let generation = held.unwrap_or(self.start).saturating_add(1);
                 self.is_first = held.is_none();
                 self.ask_next(held, generation)
             }
@@ -190,8 +218,8 @@ mod tests {
 
     #[test]
     fn the_first_generation_follows_what_the_register_holds() {
-        for (held, generation) in [(None, 1), (Some(7), 8)] {
-            let (mut election, question) = Election::first(None);
+        for (held, generation) in [(None, 5), (Some(7), 8)] {
+            let (mut election, question) = Election::first(None, 4);
             assert_eq!(question, Question::Read);
             let claim = Question::Claim { expected: held, generation, shared_with: None };
             assert_eq!(election.on_answer(0, Answer::Holds(held), 100), Outcome::Ask(claim));
@@ -202,7 +230,7 @@ mod tests {
 
     #[test]
     fn a_first_claim_that_may_still_have_its_effect_is_not_the_one_that_counts() {
-        let (mut election, question) = Election::first(Some(0));
+        let (mut election, question) = Election::first(Some(0), 0);
         let ask_again = |election: &mut Election, question| {
             assert_eq!(election.on_answer(0, Answer::Unreachable, 100), Outcome::Pending);
             assert_eq!(election.on_time(100), Some(question));
@@ -219,7 +247,7 @@ mod tests {
     #[test]
     fn the_first_generation_may_be_wanted_after_one_that_is_known_and_no_other() {
         for (held, expected) in [(0, None), (7, Some(7))] {
-            let (mut election, question) = Election::first(Some(held));
+            let (mut election, question) = Election::first(Some(held), 0);
             assert_eq!(question, Question::Claim { expected, generation: held + 1, shared_with: None });
             let lost = Outcome::Lost { generation: held + 1, holder: holder(9) };
             assert_eq!(election.on_answer(0, Answer::Lost(holder(9)), 1), lost);

@@ -264,6 +264,8 @@ pub struct Settings {
     /// Primary: claim the first generation only if the register holds this one (0: if it is empty), and stop otherwise.
     /// `None`: claim the generation after the one that the register holds.
     pub only_after: Option<u64>,
+    /// Primary: if the register is empty, claim the generation after this one. Removed VMs have used up the others.
+    pub starts_after: u64,
     /// How the backup gets the state of the guest. With checkpoints, the guest has to start alone.
     pub method: Method,
     /// Storage nodes keep the machine's log, and outputs wait for this. `None`: there is only the backup.
@@ -281,6 +283,7 @@ impl Default for Settings {
             lag_limit_ns: 100_000_000,
             start_alone: false,
             only_after: None,
+            starts_after: 0,
             method: Method::Replay,
             machine_log: None,
         }
@@ -457,6 +460,9 @@ impl fmt::Display for StopReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             StopReason::Ended => write!(f, "the guest has ended"),
+            StopReason::Lost { generation, holder } if holder.is_placeholder() || holder.generation < *generation => {
+                write!(f, "lost generation {generation} at the arbiter: its VM was removed")
+            }
             StopReason::Lost { generation, holder } => write!(
                 f,
                 "lost generation {generation} at the arbiter: host {} ({:016x}) holds generation {}",

@@ -168,7 +168,7 @@ impl Primary {
             return None;
         }
         let (election, question) = match self.common.generation {
-            0 => Election::first(self.common.settings.only_after),
+            0 => Election::first(self.common.settings.only_after, self.common.settings.starts_after),
             // It has won that for a backup which was then lost, and another host may have booted the VM since.
             generation => Election::after(generation),
         };
@@ -233,7 +233,7 @@ impl Primary {
     }
 
     fn claim_first(&mut self, out: &mut Vec<Action>) {
-        let (election, question) = Election::first(self.common.settings.only_after);
+        let (election, question) = Election::first(self.common.settings.only_after, self.common.settings.starts_after);
         self.state = State::Claiming(election);
         out.push(Action::Ask(question));
     }

@@ -7,6 +7,8 @@ mod agents;
 mod liveness;
 mod one_fault;
 mod overload;
+mod removal;
+mod removal_records;
 mod room;
 mod saving;
 mod switching;

@@ -8,6 +8,7 @@ mod agent_ends;
 mod agent_heals;
 mod agent_mistakes;
 mod agent_operations;
+mod agent_removal;
 mod arbiter_lost;
 mod asked_during_switch;
 mod checkpoints;

@@ -24,8 +24,8 @@ use crate::local_system::process::Process;
 use crate::records::paths::Paths;
 use crate::records::{Host, history};
 use crate::scheduling::scheduler::Place;
-use crate::state::ClusterError;
 use crate::state::writer::{Placing, Writer, Written};
+use crate::state::{ClusterError, View};
 
 impl Driver {
     /// Returns the reply, if the effect asks for one.
@@ -36,7 +36,10 @@ impl Driver {
             Effect::Publish(host) => self.publish(*host),
             Effect::GiveUp { rival } => return Err(AgentError::Another { host: self.me().into(), pid: rival }),
             Effect::Renew => self.following.renew(),
-            Effect::Survey(view) => return reply(Reply::Survey(Box::new(self.survey(view)))),
+            Effect::Survey(view) => {
+                self.record_removals(&view).await;
+                return reply(Reply::Survey(Box::new(self.survey(view))));
+            }
             Effect::Prepare => return reply(committed("", self.writer().prepare().await.map(|()| Written::Done))),
             Effect::AskNeeds(consoles) => return reply(Reply::Needs(Self::needs(consoles).await)),
             Effect::Place { place, reservations } => {
@@ -81,7 +84,16 @@ impl Driver {
     }
 
     fn writer(&self) -> Writer {
-        Writer::new(self.sessions.clone())
+        Writer::new(self.sessions.clone()).based_on(&self.view)
+    }
+
+    /// Records the removals between the last view and this one that their commands have not recorded.
+    async fn record_removals(&self, view: &View) {
+        for (vm, newest) in view.unrecorded_removals(&self.view) {
+            if let Err(error) = self.writer().patient().record_removal(vm, newest).await {
+                tracing::warn!(vm, error = &error as &dyn std::error::Error, "its removal is not recorded");
+            }
+        }
     }
 
     fn in_background(&self, work: impl Future<Output = Input> + Send + 'static) {

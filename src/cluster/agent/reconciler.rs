@@ -30,6 +30,13 @@ pub struct Started {
     pub state: Process,
 }
 
+impl Started {
+    /// Whether it was started for this placement. Those of a new VM repeat the numbers of a removed one.
+    fn is_for(&self, placement: &Placement) -> bool {
+        (self.number, self.boot) == (placement.number, placement.boot)
+    }
+}
+
 /// The state of a process. [`end`](Self::end) tells its ends apart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Process {
@@ -175,15 +182,23 @@ fn is_of_no_use(vm: &Vm, replica: &Replica) -> bool {
     has_lost(vm, replica) || (replica.role == Role::Backup && replica.state == Phase::Connecting && elsewhere)
 }
 
-/// Whether a replica can never run the VM again: another process has won a later generation, and does not share it with
-/// this one.
+/// Whether a replica can never run the VM again.
 fn has_lost(vm: &Vm, replica: &Replica) -> bool {
-    let number = u64::from_str_radix(&replica.process.number, 16).ok();
-    vm.register.as_ref().is_some_and(|claim| {
-        replica.generation > 0
-            && claim.generation > replica.generation
-            && number.is_some_and(|number| claim.host != number && claim.shared_with != Some(number))
-    })
+    vm.register.as_ref().is_some_and(|claim| replica.is_beaten_by(claim))
+}
+
+/// The replicas of removed VMs on host `me`, which was away during the removal. One without a peer would never notice.
+pub(super) fn orphans<'a>(view: &'a View, me: &'a str, here: &'a Here) -> impl Iterator<Item = &'a Replica> {
+    // Those without a generation can be told only by the placement that they were started for.
+    let unused = view.vms.iter().filter(|(name, _)| view.is_unused(name)).flat_map(|(_, vm)| &vm.sides);
+    let waiting =
+        unused.filter(|replica| was_started_below(view.floor_of(&replica.vm), here.get(&replica.vm), replica));
+    view.orphans.iter().chain(waiting).filter(move |replica| replica.host == me)
+}
+
+/// Whether `replica` is the process `started`, for a guest that has booted below the generation `floor`.
+fn was_started_below(floor: Option<u64>, started: Option<&Started>, replica: &Replica) -> bool {
+    started.is_some_and(|started| started.pid == replica.process.pid && started.boot.is_some() && started.boot < floor)
 }
 
 /// The replica from which a new backup gets the VM's state.
@@ -200,7 +215,9 @@ pub fn reconcile(view: &View, me: &str, here: &Here, times: &Times) -> (Vec<Acti
     for (name, vm) in &view.vms {
         let (Some(spec), Some(placement)) = (&vm.spec, &vm.placement) else { continue };
         let started = here.get(name);
-        let case = Case { me, vm, spec: &spec.is, placement: &placement.is, started };
+        // Release 0.8 creates a VM with no regard to earlier ones.
+        let floor = view.floor_of(name).filter(|floor| placement.is.boot >= Some(*floor));
+        let case = Case { me, vm, spec: &spec.is, placement: &placement.is, started, floor };
         let mut add = |what| actions.push(Action { vm: name.clone(), version: placement.version, what });
         for replica in sides_here(vm, me).filter(|replica| case.is_to_leave(replica)) {
             let pid = replica.process.pid;
@@ -287,6 +304,8 @@ struct Case<'a> {
     spec: &'a Spec,
     placement: &'a Placement,
     started: Option<&'a Started>,
+    /// The generation below which an earlier VM of this name has run.
+    floor: Option<u64>,
 }
 
 impl Case<'_> {
@@ -312,6 +331,8 @@ impl Case<'_> {
             Role::Waiting if replica.state == Phase::Waiting => {
                 !self.is_mine(&self.placement.primary) || self.is_over()
             }
+            // It has the settings of a removed VM, and may find the new primary at the port of the old one.
+            Role::Backup if was_started_below(self.floor, self.started, replica) => true,
             // It has found no primary yet, so it has no state to lose.
             Role::Backup if replica.state == Phase::Connecting => {
                 let moved = source(self.vm).is_some_and(|source| {
@@ -351,7 +372,8 @@ impl Case<'_> {
 
     fn start(&self) -> Option<What> {
         let number = self.placement.number;
-        let failed = self.started.is_some_and(|started| started.number == number && started.state != Process::Runs);
+        let failed =
+            self.started.is_some_and(|started| started.is_for(self.placement) && started.state != Process::Runs);
         if failed || self.is_here() || self.placement.asked || self.placement.ended.is_some() {
             return None;
         }
@@ -391,13 +413,14 @@ pub fn host_record(view: &View, me: &str, here: &Here, before: &Host) -> Host {
         if placement.asked && !there.contains_key(name.as_str()) {
             host.without.insert(name.clone(), placement.number);
         }
-        let Some((Started { number, boot, .. }, (cause, text))) = started.and_then(|it| Some((it, it.state.end()?)))
+        let Some((started @ Started { number, boot, .. }, (cause, text))) =
+            started.and_then(|it| Some((it, it.state.end()?)))
         else {
             continue;
         };
         // Only while it is news: the record's size is limited, and it is for all VMs.
         if cause == Cause::ReplicaOnly {
-            if *number == placement.number {
+            if started.is_for(placement) {
                 host.failed.insert(name.clone(), Failure { number: *number, text: text.into() });
             }
         } else if *boot == placement.boot && placement.ended.is_none() {

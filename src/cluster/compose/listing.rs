@@ -87,7 +87,7 @@ impl Stack<'_> {
             let state = match runner {
                 Some(_) if status.is_some_and(|status| status.guest == GuestState::Paused) => State::Paused,
                 Some(_) => State::Running,
-                None if vm.stays_down() && vm.register.is_none() => State::Created,
+                None if vm.stays_down() && vm.last_winner().is_none() => State::Created,
                 None if vm.stays_down() => State::Exited,
                 None if vm.is_lost_for_good() => State::Dead,
                 None => State::Restarting,

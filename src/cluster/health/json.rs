@@ -47,7 +47,7 @@ pub fn vm_json(view: &View, name: &str, vm: &Vm, figures: &Figures) -> Value {
             "unreachable": figures.get(&replica.control).and_then(|answer| answer.as_ref().err()),
         })
     };
-    let register = vm.register.as_ref().map(|claim| {
+    let register = vm.last_winner().map(|claim| {
         json!({
             "generation": claim.generation,
             "process": format!("{:016x}", claim.host),

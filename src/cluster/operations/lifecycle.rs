@@ -172,7 +172,7 @@ pub async fn remove(managed: &mut Managed, name: &str, grace: Option<Duration>) 
         let view = managed.view()?;
         let vm = managed.vm(&view, name)?;
         check_down(name, vm)?;
-        Ok(managed.writer.forget(name, vm).await?)
+        Ok(managed.writer.forget(&view, name, vm).await?)
     };
     managed.remove(name, |_| true, forget).await
 }

@@ -206,7 +206,7 @@ impl Managed {
                     let line = format!("{name}: {}", describe(&seen.view, name, vm, awaits_boot));
                     // The VM's processes disappear a moment before the agents can record its end.
                     let ended = vm.placement.as_ref().is_some_and(|placement| placement.is.ended.is_some());
-                    let is_down = vm.condition() == Condition::Down && vm.register.is_some() && !ended;
+                    let is_down = vm.condition() == Condition::Down && vm.last_winner().is_some() && !ended;
                     down = is_down.then(|| down.unwrap_or_else(Instant::now));
                     let is_sure = down.is_none_or(|since| since.elapsed() >= SURE_AFTER);
                     let unbooted = vm.spec.as_ref().filter(|_| until == Until::AsSpecified && vm.runner().is_none());
@@ -334,7 +334,8 @@ fn arrived(vm: &Vm, before: &Vm, name: &str, until: Until, has_run: bool) -> any
             }
             (None, _) => {}
         }
-        let was_booted = before.runner().is_none() && placement.boot == Some(before.generation());
+        let boot = before.generation().max(placement.created_after);
+        let was_booted = before.runner().is_none() && placement.boot == Some(boot);
         let is_lost = vm.runner().is_none() && placement.lost == Some(vm.generation());
         if was_booted && is_lost && placement.lost > placement.boot && spec.is.log.is_none() {
             bail!("`{name}` was lost right after its boot (lockstep events {name})");

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use lockstep_arbiter::Claim;
 use lockstep_hypervisor::console_port::Port;
 use lockstep_hypervisor::status::{Role, VolumeStatus};
 use lockstep_image::roots::RootId;
@@ -62,6 +63,12 @@ impl Replica {
     #[doc(hidden)]
     pub fn port(&self) -> Port<'_> {
         Port::of(&self.vm, &self.control)
+    }
+
+    /// Whether it can never run the VM again: another process has won a later generation, and does not share it.
+    pub(crate) fn is_beaten_by(&self, claim: &Claim) -> bool {
+        let number = u64::from_str_radix(&self.process.number, 16);
+        (1..claim.generation).contains(&self.generation) && number.is_ok_and(|number| !claim.names(number))
     }
 }
 

@@ -6,6 +6,7 @@
 //! ROOT/vms/VM/events           the latest events of the VM (persistent; JSON; changed by compare-and-set)
 //! ROOT/vms/VM/spec             what the VM's owner wants (persistent; JSON)
 //! ROOT/vms/VM/placement        the hosts of its replicas (persistent; JSON; changed by compare-and-set)
+//! ROOT/removed/generation      the generations that removed VMs have used up (persistent; `lockstep_arbiter::removed`)
 //! ROOT/networks                the names of the networks between VMs (persistent; JSON; changed by compare-and-set)
 //! ROOT/stop-timeouts           the time that each VM gets when its host shuts down (the same)
 //! ROOT/directories             whose directory each of Compose's volumes keeps (the same)

@@ -59,6 +59,11 @@ impl Paths {
         format!("{}/{}", self.reservations(), node_of(host))
     }
 
+    /// The node with the record of the removed VMs.
+    pub fn removed(&self) -> String {
+        lockstep_arbiter::names::removed_path(&self.root)
+    }
+
     /// The node with the networks between VMs.
     pub fn networks(&self) -> String {
         format!("{}/networks", self.root)

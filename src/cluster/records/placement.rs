@@ -19,6 +19,9 @@ pub struct Placement {
     /// The guest may be booted only as the successor of this generation (0: of none). This permission ends with the
     /// first claim. `None`: the guest was booted by hand.
     pub boot: Option<u64>,
+    /// The value of `boot` for the VM's first guest. It is not 0 if an earlier VM may have had the name.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub created_after: u64,
     /// All hosts of the VM are lost, and `primary` is to restore it from its log, as the successor of this generation.
     /// This permission ends with the next claim. `None`: the VM has run since.
     pub restore: Option<u64>,
@@ -52,6 +55,10 @@ pub struct Placement {
     pub boot_error: Option<String>,
     /// A message for the operator about the last change.
     pub note: Option<String>,
+}
+
+fn is_zero(generation: &u64) -> bool {
+    *generation == 0
 }
 
 /// The hosts that an operator wants.
@@ -96,6 +103,7 @@ impl Default for Placement {
             version: VERSION,
             number: 0,
             boot: None,
+            created_after: 0,
             restore: None,
             primary: None,
             backup: None,

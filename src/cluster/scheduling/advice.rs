@@ -88,7 +88,7 @@ pub(crate) fn advice_with(view: &View, times: &Times, name: &str) -> Option<Stri
             return Some(format!("{end}; {kind} {ends} in a row, so it is booted again after {pause_s} s"));
         }
         let boot = boot_command(name, spec);
-        if placement.boot.is_none() && vm.register.is_none() {
+        if placement.boot.is_none() && vm.last_winner().is_none() {
             return Some(format!("{end}, and never started; to start it: {boot}"));
         }
         if placement.has_crashed() && spec.restarts() {

@@ -33,7 +33,7 @@ pub(super) struct Displaced {
 /// The settings with which a VM is to run again, if it has no host for that. A new VM takes nothing from the others.
 fn awaited_spec(vm: &Vm) -> Option<Spec> {
     let (spec, placement) = (&vm.spec.as_ref()?.is, &vm.placement.as_ref()?.is);
-    let held = Some(vm.register.as_ref().filter(|_| vm.runner().is_none())?.generation);
+    let held = Some(vm.last_winner().filter(|_| vm.runner().is_none())?.generation);
     match (&placement.ended, &placement.primary) {
         (Some(_), _) => spec.restarts_after(placement).then(|| spec.at_next_boot()),
         (None, None) if placement.restore == held => Some(spec.clone()),

@@ -81,7 +81,7 @@ pub fn responsible<'a>(view: &'a View, vm: &Vm) -> Option<&'a str> {
 #[doc(hidden)]
 pub fn boots_alone(vm: &Vm) -> bool {
     let Some((spec, placement)) = vm.spec.as_ref().zip(vm.placement.as_ref()) else { return false };
-    spec.is.backups == 0 || (placement.is.boot > Some(0) && placement.is.backup.is_none())
+    spec.is.backups == 0 || (placement.is.boot > Some(placement.is.created_after) && placement.is.backup.is_none())
 }
 
 /// The actions of the agent of host `me`: at most one for each VM, and first for those that do not run. Further ones
@@ -435,6 +435,10 @@ impl<'a> Case<'a> {
         let held = self.vm.register.as_ref().map_or(0, |claim| claim.generation);
         if self.vm.placement.is_none() && held == 0 && self.spec.guest.is_some() {
             self.next.boot = Some(0);
+        }
+        // An operator's order replaces the placement, and an agent of release 0.8 drops the field.
+        if self.vm.last_winner().is_none() && self.next.boot == Some(held) {
+            self.next.created_after = held;
         }
         if self.next.ended.is_some() {
             return self.it_has_ended(held);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use lockstep_arbiter::Claim;
 use lockstep_arbiter::register::from_text;
+use lockstep_arbiter::removed::RemovedVms;
 use lockstep_arbiter::zookeeper::{Session, Sessions};
 use lockstep_hypervisor::status::{Role, VolumeStatus};
 use lockstep_replication::phase::Phase;
@@ -25,6 +26,10 @@ pub struct View {
     pub vms: BTreeMap<String, Vm>,
     /// The versions of the hosts' reservations, by host.
     pub reservations: BTreeMap<String, i32>,
+    /// The record of the removed VMs, if there is one that can be read.
+    pub removed: Option<Versioned<RemovedVms>>,
+    /// The replicas of removed VMs, whose hosts were away. They belong to none of the `vms`.
+    pub orphans: Vec<Replica>,
     /// Nodes that hold no record that this program understands, with the reason.
     pub unreadable: Vec<(String, String)>,
 }
@@ -236,6 +241,13 @@ impl View {
             vm.sides = read.collect();
             view.vms.insert(name, vm);
         }
+        if let Some(held) = tree.get(&paths.removed()) {
+            match RemovedVms::from_bytes(&held.data) {
+                Ok(is) => view.removed = Some(Versioned { is, version: held.version }),
+                Err(error) => view.unreadable.push((paths.removed(), error.to_string())),
+            }
+        }
+        view.separate_orphans();
         view.put_together();
         view
     }

@@ -5,6 +5,7 @@
 //! | `error` | why a request to the ensemble has failed |
 //! | [`raw_nodes`] | reads the ensemble's nodes, without decoding them |
 //! | `hosts_and_vms` | combines the nodes into the view |
+//! | [`removals`] | tells a VM from an earlier one of the same name |
 //! | [`reader`] | reads the view once, with a time limit |
 //! | [`watcher`] | keeps the view up to date |
 //! | [`writer`] | writes what agents and operators decide |
@@ -22,6 +23,7 @@ pub(crate) mod log_copies;
 pub mod raw_nodes;
 pub mod reader;
 pub mod recovery;
+pub mod removals;
 pub mod replica_status;
 pub(crate) mod safe_mode;
 pub mod watcher;

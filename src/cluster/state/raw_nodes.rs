@@ -30,11 +30,11 @@ impl Tree {
         let paths = Paths::below(sessions.root());
         let mut tree = Tree::default();
         // Send all requests before waiting for the first answer: then even a large tree costs one round trip for each
-        // level. Read the reservations first: if one of them changes afterwards, a placement that is based on the later
-        // reads will fail.
+        // level. Read the removed VMs and the reservations first: if one of them changes afterwards, a placement that is
+        // based on the later reads will fail.
+        let mut asked = vec![reader.node(paths.removed())];
         let parents = [paths.reservations(), paths.hosts(), paths.vms()];
         let children = parents.map(|parent| (reader.children(parent.clone()), parent));
-        let mut asked = Vec::new();
         let mut sides = Vec::new();
         for (children, parent) in children {
             for node in children.await? {

@@ -145,7 +145,7 @@ pub fn recover_vms(
 ) -> BTreeMap<String, VmOutcome> {
     let mut outcomes = BTreeMap::new();
     for (name, vm) in &view.vms {
-        let generation = vm.generation() + GENERATION_LEAP;
+        let generation = vm.generation().max(view.start_of(name)) + GENERATION_LEAP;
         let claim = Claim { generation, host: 0, host_name: host.into(), shared_with: None, control: None };
         write(paths.register(name), to_text(name, &claim).into_bytes());
         let outcome = outcome_of(vm, volumes);

@@ -196,7 +196,7 @@ impl Watches {
     async fn set(session: &Session, paths: &Paths) -> Result<Option<Self>, zk::Error> {
         let mut all = Vec::new();
         let mode = zk::AddWatchMode::PersistentRecursive;
-        let asked = [paths.vms(), paths.hosts(), paths.reservations()].map(|path| {
+        let asked = [paths.vms(), paths.hosts(), paths.reservations(), paths.removed()].map(|path| {
             let client = session.client.clone();
             async move { client.watch(&path, mode).await }
         });
@@ -214,7 +214,7 @@ impl Watches {
     /// Waits for changes that matter, and returns the changed nodes.
     async fn changed(&mut self, policy: Policy) -> BTreeSet<String> {
         let mut changed = BTreeSet::new();
-        let [vms, hosts, reservations] = &mut self.0[..] else { return std::future::pending().await };
+        let [vms, hosts, reservations, removed] = &mut self.0[..] else { return std::future::pending().await };
         loop {
             // Take all events that are already there. If there are none, wait for the next.
             let event = tokio::select! {
@@ -222,6 +222,7 @@ impl Watches {
                 event = vms.changed() => event,
                 event = hosts.changed() => event,
                 event = reservations.changed() => event,
+                event = removed.changed() => event,
                 () = std::future::ready(()), if !changed.is_empty() => return changed,
             };
             match event.event_type {

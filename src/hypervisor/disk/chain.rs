@@ -9,11 +9,13 @@
 //! holds for a write that the guest was told of early.
 //!
 //! A volume has no locks, so the catalogue also keeps two machines apart. A host takes the volume only from a host of
-//! the same VM, or from the one that had it when this host opened it.
+//! the same VM, or from the one that had it when this host opened it. It never takes a later volume of the same name.
 
 mod calls;
 mod last_write;
 mod several;
+#[cfg(test)]
+mod simulator_tests;
 
 use std::cmp::Ordering;
 use std::io;
@@ -231,15 +233,19 @@ fn other_writer(catalogue: &Catalogue, name: &str, vm: &str) -> Option<LastWrite
     catalogue.volume(name).ok()?.owner.as_ref()?.writer().filter(|writer| *writer != LastWriter::Vm(vm.into()))
 }
 
-/// Enters the metadata of a host that goes live, and saw entry `seen` last. Returns the number of the new entry, or the
-/// generation of the host that keeps the volume.
+/// Enters the metadata of a host that goes live with the volume of this name and number, and saw entry `seen` last.
+/// Returns the number of the new entry, or the generation of the host that keeps the volume.
 fn enter_live(
     catalogue: &mut Catalogue,
-    name: &str,
+    (name, volume): (&str, u64),
     metadata: &ImageMetadata,
     seen: u64,
 ) -> Result<Result<u64, u64>, CatalogueError> {
     let newest = entry(catalogue, name)?;
+    // A later volume of this name counts its entries from 0 again.
+    if catalogue.volume(name)?.number != volume {
+        return Ok(Err(newest.map_or(0, |(_, newest)| newest.generation)));
+    }
     let other = newest.as_ref().filter(|(number, newest)| *number > seen && newest.vm != metadata.vm);
     let keeps = other.map(|(_, other)| other.generation).or_else(|| passed_by(newest.as_ref(), metadata, seen));
     if let Some(generation) = keeps {
@@ -395,13 +401,13 @@ impl Fencing for Arc<Volume> {
         let metadata = ImageMetadata { vm: self.vm.clone(), ..metadata.clone() };
         loop {
             let (known, name, metadata) = (self.known.clone(), self.name.clone(), metadata.clone());
-            let (may_grow, restores) = (self.may_grow, self.restores.load(SeqCst));
+            let (volume, may_grow, restores) = (self.number, self.may_grow, self.restores.load(SeqCst));
             let entered = self.calls.wait(async move {
                 let change = known.change(move |new| {
                     if restores && other_writer(&new.catalogue, &name, &metadata.vm).is_some() {
                         return Ok(Err(entry(&new.catalogue, &name)?.map_or(0, |(_, newest)| newest.generation)));
                     }
-                    let entered = enter_live(&mut new.catalogue, &name, &metadata, seen)?;
+                    let entered = enter_live(&mut new.catalogue, (&name, volume), &metadata, seen)?;
                     if may_grow && entered.is_ok() {
                         new.catalogue.allow_growth(&name)?;
                     }
@@ -521,7 +527,8 @@ mod tests {
     /// A host of `vm` goes live with the volume `v`. It saw entry `seen` last.
     fn goes_live(catalogue: &mut Catalogue, vm: &str, generation: u64, seen: u64) -> Result<u64, u64> {
         let new = ImageMetadata::new(vm, Mode::Shared).unwrap();
-        enter_live(catalogue, "v", &ImageMetadata { generation, clean: false, ..new }, seen).unwrap()
+        let volume = ("v", catalogue.volumes["v"].number);
+        enter_live(catalogue, volume, &ImageMetadata { generation, clean: false, ..new }, seen).unwrap()
     }
 
     #[test]

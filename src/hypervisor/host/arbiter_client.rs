@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use lockstep_arbiter::{Arbiter, ArbiterError, Claim};
 use lockstep_replication::Identity;
-use lockstep_replication::claim::{Answer, Question};
+use lockstep_replication::claim::{Answer, OwnPair, Question};
 use tokio::sync::mpsc as async_mpsc;
 use tokio::time::Instant;
 
@@ -37,7 +37,7 @@ impl Default for Times {
 
 /// The channel thread's end of the arbiter client.
 pub struct ArbiterClient {
-    questions: mpsc::Sender<(u64, Question)>,
+    questions: mpsc::Sender<(u64, Question, OwnPair)>,
     answers: async_mpsc::UnboundedReceiver<(u64, Answer)>,
     /// Number of the newest question, and when its answer counts as missing.
     asked: u64,
@@ -46,6 +46,7 @@ pub struct ArbiterClient {
     working: Option<u64>,
     /// The newest question, while the thread is still asking an older one.
     next: Option<Question>,
+    pair: OwnPair,
     times: Times,
     health: Arc<Health>,
     /// The probing thread ends when this is dropped.
@@ -55,21 +56,21 @@ pub struct ArbiterClient {
 impl ArbiterClient {
     /// Starts the threads that ask and probe `arbiter` for `me`.
     pub fn new(arbiter: Arc<dyn Arbiter>, me: Identity, times: Times) -> std::io::Result<Self> {
-        let (questions, inbox) = mpsc::channel::<(u64, Question)>();
+        let (questions, inbox) = mpsc::channel::<(u64, Question, OwnPair)>();
         let (outbox, answers) = async_mpsc::unbounded_channel();
         let (prober, stop) = mpsc::channel::<()>();
         let health = Arc::new(Health::of(arbiter.location(), times.deadline));
         let (probed, vm, number, watched) = (arbiter.clone(), me.vm().to_owned(), me.host(), health.clone());
         thread::Builder::new().name("arbiter".into()).spawn(move || {
             let mut contested = None;
-            while let Ok((number, question)) = inbox.recv() {
+            while let Ok((number, question, pair)) = inbox.recv() {
                 // Only the first attempt waits, and no planned switch.
                 if let Question::Claim { expected: Some(generation), shared_with: None, .. } = question
                     && contested.replace(generation) != Some(generation)
                 {
                     arbiter.defer_if_link_is_sick(me.vm());
                 }
-                if outbox.send((number, ask(arbiter.as_ref(), &me, question, &watched))).is_err() {
+                if outbox.send((number, ask(arbiter.as_ref(), &me, question, pair, &watched))).is_err() {
                     return;
                 }
             }
@@ -88,8 +89,8 @@ impl ArbiterClient {
                 }
             }
         })?;
-        let (pending, working, next) = (None, None, None);
-        Ok(ArbiterClient { questions, answers, asked: 0, pending, working, next, times, health, _prober: prober })
+        let (pending, working, next, pair) = Default::default();
+        Ok(ArbiterClient { questions, answers, asked: 0, pending, working, next, pair, times, health, _prober: prober })
     }
 
     /// The current status of the arbiter.
@@ -98,7 +99,8 @@ impl ArbiterClient {
     }
 
     /// Sets what the register should hold: `generation` (0: not known yet), won by this host or by the process `peer`.
-    pub fn expect(&self, generation: u64, peer: Option<u64>) {
+    pub fn expect(&mut self, generation: u64, peer: Option<u64>) {
+        self.pair.note(generation, peer);
         self.health.known().expected = (generation > 0).then_some(Expected { generation, peer });
     }
 
@@ -114,7 +116,7 @@ impl ArbiterClient {
     fn put(&mut self) {
         if self.working.is_none()
             && let Some(question) = self.next.take()
-            && self.questions.send((self.asked, question)).is_ok()
+            && self.questions.send((self.asked, question, self.pair)).is_ok()
         {
             self.working = Some(self.asked);
         }
@@ -181,7 +183,7 @@ impl Prober {
     }
 }
 
-fn ask(arbiter: &dyn Arbiter, me: &Identity, question: Question, health: &Health) -> Answer {
+fn ask(arbiter: &dyn Arbiter, me: &Identity, question: Question, pair: OwnPair, health: &Health) -> Answer {
     let failed = |error: &ArbiterError| {
         // Warn only once per reason: the question is repeated many times a second, and the arbiter may be away for
         // hours.
@@ -193,7 +195,7 @@ fn ask(arbiter: &dyn Arbiter, me: &Identity, question: Question, health: &Health
         Question::Read => health.time(Caller::Client, || arbiter.read(me.vm())).inspect_err(failed).into(),
         Question::Claim { expected, generation, shared_with } => {
             let claim = Claim { shared_with, ..me.claim(generation) };
-            let claimed = health.time(Caller::Client, || arbiter.compare_and_set(me.vm(), expected, &claim));
+            let claimed = health.time(Caller::Client, || arbiter.replace(me.vm(), pair.expects(expected), &claim));
             claimed.inspect_err(failed).into()
         }
     };
@@ -224,7 +226,7 @@ impl Expected {
             Some(claim) if claim.generation >= generation => {
                 // This host, or its peer for the pair, may just have won a later generation.
                 let known = claim.generation == generation && Some(claim.host) == peer;
-                if known || claim.host == me || claim.shared_with == Some(me) {
+                if known || claim.names(me) {
                     RegisterStatus::Held
                 } else {
                     RegisterStatus::Taken { generation: claim.generation, host: claim.host_name.clone() }
@@ -408,7 +410,7 @@ mod tests {
             self.shows.lock().unwrap().clone()
         }
 
-        fn compare_and_set(&self, _: &str, _: Option<u64>, _: &Claim) -> Result<Verdict, ArbiterError> {
+        fn replace(&self, _: &str, _: lockstep_arbiter::Expected, _: &Claim) -> Result<Verdict, ArbiterError> {
             Ok(Verdict::Won)
         }
 
@@ -464,6 +466,23 @@ mod tests {
         until(&arbiter_client, "reachable again", |status| status.reachable == Some(true) && status.trouble.is_none());
     }
 
+    #[tokio::test(flavor = "current_thread")]
+    async fn a_replica_wins_only_the_generation_after_that_of_its_own_pair() {
+        const PEER: u64 = 2;
+        for (winner, wins) in [(1, true), (PEER, true), (3, false)] {
+            let directory = tempfile::tempdir().unwrap();
+            let arbiter = Arc::new(lockstep_arbiter::register::RegisterFile::open(directory.path()).unwrap());
+            let identity = |process| Identity::new("vm", process, "host", "cpu").unwrap();
+            arbiter.compare_and_set("vm", None, &identity(winner).claim(1)).unwrap();
+            let times = Times { deadline: Duration::from_secs(60), ..Times::default() };
+            let mut client = ArbiterClient::new(arbiter, identity(1), times).unwrap();
+            client.expect(1, Some(PEER));
+            client.expect(1, None);
+            client.ask(Question::Claim { expected: Some(1), generation: 2, shared_with: None });
+            assert_eq!(client.answer().await, if wins { Answer::Won } else { Answer::Lost(identity(winner).claim(1)) });
+        }
+    }
+
     #[test]
     fn a_peek_replaces_a_few_probes_if_it_confirms_the_last_one() {
         let claim = |generation| Some(Identity::new("vm", 1, "host", "cpu").unwrap().claim(generation));
@@ -508,7 +527,7 @@ mod tests {
     #[test]
     fn a_probe_notices_that_the_register_is_gone_or_somebody_elses() {
         let arbiter = Arc::new(Slow::default());
-        let arbiter_client = arbiter_client(&arbiter);
+        let mut arbiter_client = arbiter_client(&arbiter);
         until(&arbiter_client, "reachable", |status| status.reachable == Some(true));
         assert_eq!(arbiter_client.status().register, RegisterStatus::Unknown, "nothing is to be expected yet");
         let claim =

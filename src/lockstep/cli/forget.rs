@@ -14,8 +14,8 @@ use super::args::hosts::LookupArgs;
 /// Remove a VM from the cluster's records, so that the agents no longer manage it.
 ///
 /// A VM that runs continues to run, with its backup, and is listed until it ends. If the VM is down, its records are
-/// deleted, including its generation, so be sure that none of its hosts comes back with it. Its volumes and its machine
-/// log are kept, until `lockstep volume delete` and `lockstep history VM --delete`.
+/// deleted, and a host that comes back with it ends it. Its volumes and its machine log are kept, until `lockstep volume
+/// delete` and `lockstep history VM --delete`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ForgetArgs {
     /// Name of the VM
@@ -37,7 +37,7 @@ pub fn run(args: ForgetArgs) -> anyhow::Result<ExitCode> {
                 let vm = managed.vm(&view, &args.vm)?;
                 (runs, spec) = (!vm.sides.is_empty(), vm.spec.clone());
                 ensure!(vm.spec.is_some() || !runs, "`{}` runs and is not managed by an agent: stop it first", args.vm);
-                Ok(managed.writer.forget(&args.vm, vm).await?)
+                Ok(managed.writer.forget(&view, &args.vm, vm).await?)
             })
             .await?;
         let rest = if runs { "; its processes keep running, without management" } else { "" };

@@ -174,6 +174,11 @@ fn primary(args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
         // The guest starts only if the register has not changed since it was read, because another host may start the
         // VM at the same moment.
         settings.only_after = (!args.replace).then_some(held);
+        if register.is_none() {
+            settings.starts_after =
+                despite_election(|| opened.0.start_of(name)).context("cannot ask the arbiter for removed VMs")?;
+        }
+        let register = register.filter(|claim| !claim.is_placeholder());
         // A host that comes back as a backup boots nothing.
         let boots = !(args.pair.rejoin && register.is_some());
         let new_log = match protection.log.filter(|_| boots) {

@@ -67,6 +67,9 @@ pub fn run(args: RegisterArgs) -> anyhow::Result<ExitCode> {
         let (vm, claim) = lost.context("no host is named")?;
         let (arbiter, _) = lockstep_arbiter::open(uri).with_context(|| format!("{uri} cannot be used"))?;
         if let Verdict::Lost(holder) = despite_election(|| arbiter.compare_and_set(&vm, None, &claim))? {
+            if holder.is_placeholder() {
+                bail!("`{vm}` was removed from {uri}, and its register was not lost: end its processes");
+            }
             bail!(
                 "{uri} already has a register of `{vm}`: host {} holds generation {}",
                 holder.host_name,

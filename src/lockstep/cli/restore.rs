@@ -152,6 +152,10 @@ fn restore(args: RestoreArgs, launch: Launch, keeping: Option<Keeping>) -> anyho
         let register =
             despite_election(|| opened.0.read(name)).context("cannot ask the arbiter for the VM's generation")?;
         let Some(claim) = register else { bail!("{} has no VM `{name}`", args.pair.arbiter) };
+        // `forget` keeps the log of an earlier VM.
+        if claim.is_placeholder() {
+            bail!("not restoring `{name}`: it has never run");
+        }
         match args.only_after {
             Some(wanted) if wanted != claim.generation => bail!(
                 "not restoring `{name}`: {} has run it since (generation {}, expected {wanted})",

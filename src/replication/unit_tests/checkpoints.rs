@@ -14,6 +14,7 @@ const DEFAULT: Settings = Settings {
     lag_limit_ns: 100 * MS,
     start_alone: false,
     only_after: None,
+    starts_after: 0,
     method: Method::Replay,
     machine_log: None,
 };

@@ -117,13 +117,15 @@ impl LogAccess {
     }
 
     /// Begins a new, empty log for a virtual machine, on `nodes` nodes of the store. `write_quorum` of them must store
-    /// an entry before it is durable. The nodes are at as many sites as possible.
+    /// an entry before it is durable. The nodes are at as many sites as possible. No host of a generation before
+    /// `generation` can recover it.
     ///
     /// The log `replaces` the one with this number, which is deleted with its snapshots. `None`: there must be none.
     /// Only a first log needs all its nodes at once: one lost host must not keep a machine from booting again.
     pub async fn create(
         known: &Known,
         vm: &str,
+        generation: u64,
         write_quorum: usize,
         nodes: usize,
         replaces: Option<u64>,
@@ -141,7 +143,7 @@ impl LogAccess {
         let all = newest.catalogue.nodes.values().map(|node| Member { node: node.log_node, site: node.site.clone() });
         let absent = all.filter(|other| members.iter().all(|member| member.node != other.node)).collect();
         let members = choose(members, absent, |node| logs(&newest.catalogue, node), nodes);
-        let first = Configuration::first(Replicas::new(members, write_quorum)?);
+        let first = Configuration::begun_by(generation, Replicas::new(members, write_quorum)?);
         let name = vm.to_owned();
         let begin = known.change(move |new| {
             let found = new.catalogue.logs.get(&name).map(|log| log.number);

@@ -119,7 +119,13 @@ pub struct Configuration {
 impl Configuration {
     /// The first configuration of a log.
     pub fn first(replicas: Replicas) -> Self {
-        Configuration { epoch: 1, generation: 0, replicas, next: None }
+        Self::begun_by(0, replicas)
+    }
+
+    /// The first configuration of a log, claimed by the host that boots the machine. Hosts find a log by the machine's
+    /// name, so one of an earlier machine could take over a log that nobody has claimed yet.
+    pub fn begun_by(generation: u64, replicas: Replicas) -> Self {
+        Configuration { epoch: 1, generation, replicas, next: None }
     }
 
     /// The same nodes, claimed by the host of a later generation.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use lockstep::agent::reconciler::{Here, Process as State};
 use lockstep::agent::state_machine::{Agent, Bug, Effect, Input};
 use lockstep::arbiter::Claim;
+use lockstep::arbiter::removed::RemovedVms;
 use lockstep::cluster::process::Process;
 use lockstep::cluster::records::{Host, Replica, VERSION};
 use lockstep::cluster::spec::Spec;
@@ -26,6 +27,7 @@ use super::overload::{Load, PROCESSORS};
 use super::volumes::Volume;
 
 mod agent;
+mod removal;
 
 /// One round, ns.
 pub const ROUND_NS: u64 = 100_000_000;
@@ -116,6 +118,8 @@ pub(super) struct Machine {
     /// Whether a guest has started and not ended, so that its log can be continued.
     pub(super) has_guest: bool,
     pub(super) volume: Volume,
+    /// Processes up to this number belong to earlier VMs of its name.
+    last_earlier_process: u64,
 }
 
 /// Bugs that can be injected to test the checks.
@@ -133,6 +137,8 @@ pub enum InjectedBug {
     EndlessWait,
     /// A replica whose link loses long packets claims the VM as soon as its peer does.
     NoDeferral,
+    /// A new VM repeats the generations of a removed one.
+    GenerationsRestart,
     /// One of the state machine.
     InAgent(Bug),
 }
@@ -155,6 +161,7 @@ pub struct World {
     pub(super) nodes: BTreeMap<String, Node>,
     pub(super) machines: BTreeMap<String, Machine>,
     reservations: BTreeMap<String, i32>,
+    removed: Versioned<RemovedVms>,
     next: u64,
     pub(super) injected_bug: InjectedBug,
     /// How often each event occurred.
@@ -172,6 +179,7 @@ impl World {
             nodes: BTreeMap::new(),
             machines: BTreeMap::new(),
             reservations: BTreeMap::new(),
+            removed: Versioned::default(),
             next: 1,
             injected_bug,
             seen: BTreeMap::new(),
@@ -199,8 +207,10 @@ impl World {
         }
         for (name, spec) in specs {
             let vm = Vm { spec: Some(Versioned { is: spec.clone(), version: 0 }), ..Vm::default() };
-            let (register, procs, end, has_guest, volume) = Default::default();
-            world.machines.insert(name.clone(), Machine { register, vm, procs, end, has_guest, volume });
+            let (register, procs, end, has_guest, volume, last_earlier_process) = Default::default();
+            world
+                .machines
+                .insert(name.clone(), Machine { register, vm, procs, end, has_guest, volume, last_earlier_process });
         }
         world
     }
@@ -260,6 +270,8 @@ impl World {
                 machine.procs.iter().filter(|proc| self.is_listed(proc)).map(|proc| self.side(name, proc)).collect();
             view.vms.insert(name.clone(), vm);
         }
+        view.removed = Some(self.removed.clone());
+        view.separate_orphans();
         view
     }
 
@@ -442,6 +454,8 @@ impl World {
                         (machine.procs[index].part, machine.procs[index].generation) = (Part::Live(None), generation);
                     }
                 }
+                // It has no reason to ask the arbiter.
+                Part::Live(None) if machine.is_orphan(&proc) => {}
                 Part::Live(None) if held > proc.generation => gone.push(proc.number),
                 Part::Live(None) => {
                     let joining = machine.procs.iter().position(|other| other.part == Part::Joining(proc.number));

@@ -102,6 +102,8 @@ pub enum Bug {
     UnboundedStarts,
     /// Timeouts run at full speed on a starved host.
     IgnoresLoad,
+    /// Nothing ends the replicas of a removed VM.
+    OrphansStay,
 }
 
 /// The agent's place in the cluster.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::messages::{Demand, Effect, Reply, Request, Root, Slot, Start, Survey};
 use super::start_queue::Kind;
 use super::{Agent, Bug, Standing};
-use crate::agent::reconciler::{Action, Here, Origin, What, host_record, reconcile, waits_in_vain};
+use crate::agent::reconciler::{Action, Here, Origin, What, host_record, orphans, reconcile, waits_in_vain};
 use crate::local_system::process::Process;
 use crate::records::placement::Placement;
 use crate::scheduling::scheduler::{Act, Place, boots_alone, decide_with};
@@ -223,7 +223,12 @@ impl Agent {
     fn reconcile(&mut self, now_ns: u64) {
         let (view, me) = (self.view.clone(), self.record.name.clone());
         let (mut actions, leaving) = reconcile(&view, &me, &self.round.here, &self.times);
-        self.times.look_at_leaving(leaving);
+        let mut orphans = Vec::from_iter(orphans(&view, &me, &self.round.here).cloned());
+        orphans.retain(|_| self.bug != Bug::OrphansStay);
+        self.times.look_at_leaving(leaving.into_iter().chain(orphans.iter().map(|it| (it.vm.clone(), it.process.pid))));
+        // They have no placement to confirm. The delay outlasts a view that has only half of a change.
+        let overdue = orphans.into_iter().filter(|orphan| self.times.is_overdue(&orphan.vm, orphan.process.pid));
+        self.effects.extend(overdue.map(|orphan| Effect::Kill { vm: orphan.vm, process: orphan.process }));
         if self.shutdown.is_none() {
             self.effects.extend(self.minority.follow(now_ns, &view, &me, &mut actions));
         }

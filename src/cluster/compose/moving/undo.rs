@@ -47,7 +47,7 @@ impl Stack<'_> {
         let has_run = async || {
             self.managed.renewed().await?;
             let states = self.vms_of_move(record)?.into_iter().map(|(vm, _)| self.state_of(&vm));
-            anyhow::Ok(states.collect::<anyhow::Result<Vec<_>>>()?.iter().any(|state| state.register.is_some()))
+            anyhow::Ok(states.collect::<anyhow::Result<Vec<_>>>()?.iter().any(|state| state.last_winner().is_some()))
         };
         if has_run().await? {
             return Ok(true);

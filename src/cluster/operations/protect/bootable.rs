@@ -38,7 +38,7 @@ pub(super) fn check_hosts(view: &View, vm: &str, spec: &Spec, may_lack_backup: b
         && let Err(reasons) = fitting.choose(&wanted(Some(&primary)), spec.backup.as_deref())
     {
         ensure!(may_lack_backup, "`{vm}` is updated only with a backup (--backups), and no host can be one: {reasons}");
-        if view.vms.get(vm).is_none_or(|vm| vm.register.is_none()) || !all_reboot_alone(&view) {
+        if view.vms.get(vm).is_none_or(|vm| vm.last_winner().is_none()) || !all_reboot_alone(&view) {
             warn_of_first_backup(vm, spec, &reasons);
         }
     }

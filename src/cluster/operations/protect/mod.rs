@@ -241,7 +241,7 @@ impl<'a> Request<'a> {
         }
         let spec = (&spec, found.vm.spec.as_ref().map(|before| before.version));
         let placement = placement.as_ref().map(|new| (new, found.vm.placement.as_ref().map(|before| before.version)));
-        Ok(managed.writer.specify_with(name, spec, placement, networks).await?)
+        Ok(managed.writer.specify_with(&view, name, spec, placement, networks).await?)
     }
 
     /// Refuses what other VMs have, and gets the image to the hosts, without writing a record. Returns the wanted

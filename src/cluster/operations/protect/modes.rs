@@ -100,7 +100,7 @@ pub(super) async fn rollback(found: &Found<'_>, wanted: Spec, hosts: Hosts<'_>) 
 /// The records of a new VM.
 fn first(found: &Found, wanted: Spec, placement: Option<Placement>) -> anyhow::Result<Records> {
     let name = found.name;
-    if let Some(claim) = &found.vm.register {
+    if let Some(claim) = found.vm.last_winner() {
         bail!(
             "{} ran `{name}` before (generation {}), and no host seems to run it now: if this is true, boot it with \
              --boot-anew and --root or --guest",
@@ -110,5 +110,8 @@ fn first(found: &Found, wanted: Spec, placement: Option<Placement>) -> anyhow::R
     }
     ensure!(wanted.guest.is_some(), "there is no VM `{name}` yet: name its image, or use --root, --kernel or --guest");
     bootable::check_hosts(found.view, name, &wanted, true)?;
-    Ok(Records { spec: wanted, placement })
+    // `unprotect --forget` has left the register of a VM that has never run.
+    let to_boot =
+        || found.vm.register.is_some().then(|| Placement { boot: Some(found.held()), ..Placement::default() });
+    Ok(Records { spec: wanted, placement: placement.or_else(to_boot) })
 }

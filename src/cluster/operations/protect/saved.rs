@@ -37,7 +37,8 @@ pub(in crate::operations) async fn write(managed: &Managed, name: &str, saved: &
         }
         record = Some(Reading::of(managed).await?.admit(name, &mut spec)?);
     }
-    let vm = managed.view()?.vms.get(name).cloned().unwrap_or_default();
+    let view = managed.view()?;
+    let vm = view.vms.get(name).cloned().unwrap_or_default();
     anyhow::ensure!(vm.runner().is_none(), "another command has started `{name}`");
     let spec = match &vm.spec {
         Some(old) => old.is.until_boot_of(&Spec { id: old.is.id, ..spec }).booted(),
@@ -50,5 +51,5 @@ pub(in crate::operations) async fn write(managed: &Managed, name: &str, saved: &
         placement = Placement { crashes: 0, exits: 0, ..placement };
     }
     let (spec, placement) = ((&spec, vm.spec.map(|it| it.version)), (&placement, vm.placement.map(|it| it.version)));
-    Ok(managed.writer.specify_with(name, spec, Some(placement), record).await?)
+    Ok(managed.writer.specify_with(&view, name, spec, Some(placement), record).await?)
 }

@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
-use lockstep_arbiter::{Arbiter, ArbiterError, Claim, SharedValue, Verdict};
+use lockstep_arbiter::{Arbiter, ArbiterError, Claim, Expected, SharedValue, Verdict};
 use lockstep_store::catalogue::{CatalogueError, Known};
 
 /// The arbiter of a host that may boot its VM.
@@ -49,8 +49,8 @@ impl BootArbiter {
 }
 
 impl Arbiter for BootArbiter {
-    fn compare_and_set(&self, vm: &str, expected: Option<u64>, claim: &Claim) -> Result<Verdict, ArbiterError> {
-        let claim = || self.arbiter.compare_and_set(vm, expected, claim);
+    fn replace(&self, vm: &str, expected: Expected, claim: &Claim) -> Result<Verdict, ArbiterError> {
+        let claim = || self.arbiter.replace(vm, expected, claim);
         let mut verdict = claim()?;
         if verdict == Verdict::Won && self.boots.load(SeqCst) {
             verdict = self.end_log(vm, claim)?;
@@ -61,6 +61,10 @@ impl Arbiter for BootArbiter {
 
     fn read(&self, vm: &str) -> Result<Option<Claim>, ArbiterError> {
         self.arbiter.read(vm)
+    }
+
+    fn start_of(&self, vm: &str) -> Result<u64, ArbiterError> {
+        self.arbiter.start_of(vm)
     }
 
     fn peek(&self, vm: &str) -> Option<Claim> {

@@ -191,7 +191,8 @@ impl HostLog {
             let (catalogue, vm) = (&catalogue, &vm);
             let create = persist(move || async move {
                 let known = catalogue.get().await?;
-                Ok(LogAccess::create(&known, vm, write_quorum, nodes, replaces, Settings::default()).await?)
+                Ok(LogAccess::create(&known, vm, generation, write_quorum, nodes, replaces, Settings::default())
+                    .await?)
             });
             let log = create.await?;
             let (file, bytes) = spawn_blocking(move || boot_file(&boot)).await.expect("writing does not panic")?;

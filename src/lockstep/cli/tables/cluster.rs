@@ -57,7 +57,7 @@ pub fn runs_on(vm: &Vm, figures: &Figures, room: Room) -> String {
         let waiting = vm.sides.iter().filter(|replica| replica.role == Role::Waiting);
         waiting.map(|replica| format!("({})", host_of(figures, replica, false, room))).collect()
     };
-    match (vm.runner(), &vm.register) {
+    match (vm.runner(), vm.last_winner()) {
         (Some(replica), _) => host_of(figures, replica, false, room),
         (None, Some(claim)) if vm.condition() == Condition::Down => format!("- (last {})", claim.host_name),
         (None, _) => or_dash(waits().join(", ")),

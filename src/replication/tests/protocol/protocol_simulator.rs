@@ -12,6 +12,7 @@
 //! `LOCKSTEP_SEED=N` runs one schedule and prints it. `LOCKSTEP_SEEDS=N` sets the number of schedules.
 
 use crate::simulated::Broken;
+use crate::simulated::removal::Released;
 use crate::simulated::world::{InjectedBug, World};
 use seeds::seeds;
 use std::collections::BTreeMap;
@@ -109,6 +110,36 @@ fn the_same_seed_is_the_same_run() {
     for seed in seeds!(50) {
         let summary = |world: World| (world.facts, world.checker.outputs_seen());
         assert_eq!(summary(run(seed, InjectedBug::Nothing, false)), summary(run(seed, InjectedBug::Nothing, false)));
+    }
+}
+
+fn run_with_removal(seed: u64, released: Released, bug: InjectedBug) -> World {
+    let mut world = World::new(seed, bug, seeds::is_repetition());
+    world.plan_removal(released);
+    world.run();
+    world
+}
+
+#[test]
+fn no_replica_of_a_removed_vm_wins_a_generation_of_the_next_one() {
+    for released in [Released::Nothing, Released::Replicas, Released::Commands] {
+        let (seeds, mut stops) = (seeds!(200), 0);
+        for seed in seeds {
+            let world = run_with_removal(seed, released, InjectedBug::Nothing);
+            assert!(world.checker.broken.is_empty(), "seed {seed}, {released:?}: {:?}", world.checker.broken);
+            stops += u64::from(world.facts.contains_key("a replica of a removed VM stops"));
+        }
+        assert!(!seeds.has_statistics() || stops > seeds.count() / 10, "{released:?}: only {stops} replicas stop");
+    }
+}
+
+#[test]
+fn the_checker_finds_a_removed_vm_that_is_taken_for_the_next_one() {
+    for (released, bug) in
+        [(Released::Replicas, InjectedBug::GenerationsRestart), (Released::Commands, InjectedBug::AnyWinnerWillDo)]
+    {
+        let wins = |seed| run_with_removal(seed, released, bug).checker.broken.contains_key(&Broken::RemovedVmWins);
+        assert!((0..200).any(wins), "{bug:?}");
     }
 }
 

@@ -52,7 +52,7 @@ impl Machine {
         let (known, access) = runtime.block_on(async {
             let known = store.known().await;
             until(&known, "three nodes", |catalogue| catalogue.nodes.len() == 3).await;
-            let access = LogAccess::create(&known, "vm", 2, 3, None, Settings::default()).await.unwrap();
+            let access = LogAccess::create(&known, "vm", 0, 2, 3, None, Settings::default()).await.unwrap();
             (known, access)
         });
         Machine { store, known, access, files: TempDir::new().unwrap(), runtime }
@@ -201,7 +201,7 @@ fn a_host_finds_the_log_of_its_machine_and_may_begin_a_new_one() {
     let (known, settings) = (&machine.known, Settings::default());
     machine.store(0).unwrap();
     let other = machine.runtime.block_on(async {
-        let create = async |nodes, replaces| LogAccess::create(known, "vm", 2, nodes, replaces, settings).await;
+        let create = async |nodes, replaces| LogAccess::create(known, "vm", 0, 2, nodes, replaces, settings).await;
         let error = create(4, None).await.err().unwrap();
         assert!(error.to_string().starts_with("3 of 3 storage nodes can keep a log now, and 4 are wanted"), "{error}");
         assert!(matches!(create(3, None).await, Err(CreateError::Another { found: Some(_), .. })));

@@ -74,6 +74,9 @@ impl World {
 
     fn carry_out(&mut self, me: &str, effect: Effect, random: &mut Random) -> Option<Input> {
         let reply = |reply| Some(Input::Reply(reply));
+        if matches!(effect, Effect::Place { .. } | Effect::Confirm { .. }) && self.has_missed_removal(me) {
+            return reply(Reply::Committed(false));
+        }
         let node = self.nodes.get_mut(me).unwrap();
         match effect {
             // Each view is a full read.

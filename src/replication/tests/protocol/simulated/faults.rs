@@ -53,7 +53,7 @@ impl World {
 
     /// The arbiter answers, but has lost the register of a running guest.
     fn register_goes(&mut self) {
-        if !self.guest_started || self.unmounted.is_some() {
+        if !self.guest_started || self.unmounted.is_some() || self.is_removed() {
             return;
         }
         self.log(|| "the register is gone".into());

@@ -5,6 +5,7 @@ mod faults;
 mod guests;
 mod hosts;
 mod process;
+pub mod removal;
 mod roles;
 mod surroundings;
 pub mod world;
@@ -144,6 +145,8 @@ pub enum Broken {
     SentAfterSuspicion,
     /// A message of an older generation had another effect than closing the connection.
     HeardAnOlderGeneration,
+    /// A replica of a removed VM won a generation.
+    RemovedVmWins,
     /// A host gave up the other one in a run without faults.
     Needless,
     /// The guest did not continue after the end of the faults.

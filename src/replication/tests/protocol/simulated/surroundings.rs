@@ -5,7 +5,7 @@ use super::world::{Event, In, InjectedBug, Item, MS, Own, Won, World};
 use super::{Broken, Side};
 use lockstep_arbiter::Claim;
 use lockstep_arbiter::standing::Standing;
-use lockstep_replication::claim::{Answer, Question};
+use lockstep_replication::claim::{Answer, OwnPair, Question};
 use lockstep_replication::message::{Envelope, Message};
 use lockstep_replication::primary;
 
@@ -94,6 +94,9 @@ impl World {
         let other = self.host(!side).life;
         let host = self.host(side);
         let (life, host, number) = (host.life, host.id, host.asked);
+        let (common, mut pair) = (self.hosts[side as usize].common(), OwnPair::default());
+        pair.note(common.generation, common.peer.as_ref().map(|peer| peer.host));
+        let question = (question, pair);
         let delay = self.random.range(MS / 10, self.arbiter_delay_ns);
         // The request may be given up before it takes effect, or its answer may be lost afterwards.
         let (early, late) = (self.lose_verdicts && self.random.one_in(4), self.lose_verdicts && self.random.one_in(3));
@@ -113,7 +116,7 @@ impl World {
         &mut self,
         (side, life, host, other): (Side, u64, u64, u64),
         number: u64,
-        question: Question,
+        (question, pair): (Question, OwnPair),
         silent: bool,
     ) {
         let up = self.members.iter().filter(|member| member.up).count();
@@ -128,7 +131,7 @@ impl World {
             if silent && again && matches!(question, Question::Claim { .. }) {
                 self.fact("a claim is carried out after it was given up, and asked again");
             }
-            self.answer((host, life, other), question)
+            self.answer((host, life, other), question, pair)
         };
         self.log(|| format!("arbiter: {side:?} {question:?} -> {answer:?}{}", if silent { " (unheard)" } else { "" }));
         if silent {
@@ -140,7 +143,7 @@ impl World {
         }
     }
 
-    fn answer(&mut self, (host, life, other): (u64, u64, u64), question: Question) -> Answer {
+    fn answer(&mut self, (host, life, other): (u64, u64, u64), question: Question, pair: OwnPair) -> Answer {
         let held = self.register.as_ref().map(|claim| claim.generation);
         // Any running member answers a read with the data that it has.
         let up: Vec<usize> = (0..self.members.len()).filter(|member| self.members[*member].up).collect();
@@ -163,9 +166,10 @@ impl World {
                     InjectedBug::AbsenceIsPermission => self.register.is_none(),
                     _ => false,
                 };
-                match Standing::of(self.register.as_ref(), expected, &claim) {
+                match Standing::of(self.held_for(generation).as_ref(), self.expected_by(pair, expected), &claim) {
                     Standing::Held => Answer::Won,
                     standing if planted || standing == Standing::Next => {
+                        self.checker.expect(!self.is_removed(), Broken::RemovedVmWins, self.now);
                         self.commit(&claim, &up);
                         // A new host may have replaced the one that the claim names. It has no part in the guest.
                         let is_named = self.hosts.iter().any(|it| it.life == other && Some(it.id) == shared_with);
@@ -213,7 +217,9 @@ impl World {
     /// A process that shares the newest generation must not stop as a loser.
     pub(super) fn judge_loser(&mut self, side: Side) {
         let life = self.host(side).life;
-        if self.newest().is_some_and(|won| won.by == life || won.pair_with == Some(life)) {
+        if self.is_removed() {
+            self.fact("a replica of a removed VM stops");
+        } else if self.newest().is_some_and(|won| won.by == life || won.pair_with == Some(life)) {
             let what = format!("seed {}: {side:?} stops, and shares the newest generation", self.seed);
             self.broke(Broken::NoProgress(what));
         }

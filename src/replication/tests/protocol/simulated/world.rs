@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BinaryHeap};
 use lockstep_arbiter::Claim;
 use lockstep_kernels::random::{Random, mix};
 use lockstep_replication::backup::Backup;
-use lockstep_replication::claim::{Answer, Question};
+use lockstep_replication::claim::{Answer, OwnPair, Question};
 use lockstep_replication::input::Input;
 use lockstep_replication::message::Head;
 use lockstep_replication::primary::Primary;
 use lockstep_replication::{Identity, Method, Settings};
 
 use super::process::{Machine, Process};
+use super::removal::Removal;
 use super::{Broken, Checker, Entry, Guest, Side};
 
 pub const US: u64 = 1_000;
@@ -73,6 +74,10 @@ pub enum InjectedBug {
     AbsenceIsLoss,
     /// A claim is accepted if the register is missing.
     AbsenceIsPermission,
+    /// A new VM repeats the generations of a removed one.
+    GenerationsRestart,
+    /// A claim is accepted if the register holds the expected generation, even that of another VM.
+    AnyWinnerWillDo,
     /// A primary does not check the generation of a message.
     NoFence,
     /// A backup acknowledges a checkpoint when its first piece arrives.
@@ -118,7 +123,7 @@ pub(super) enum Event {
         life: u64,
         host: u64,
         number: u64,
-        question: Question,
+        question: (Question, OwnPair),
         silent: bool,
         /// The process on the other host.
         other: u64,
@@ -129,6 +134,8 @@ pub(super) enum Event {
     MemberReturns(usize),
     /// The register that the arbiter had lost is back.
     RegisterReturns,
+    /// The VM is removed, or a later one of its name wins a generation.
+    Removal,
     Cut {
         wire: usize,
         until: u64,
@@ -213,6 +220,7 @@ pub struct World {
     pub(super) register: Option<Claim>,
     /// The register that the arbiter has lost for now: its storage is not mounted.
     pub(super) unmounted: Option<Claim>,
+    pub(super) removal: Option<Removal>,
     pub(super) won: BTreeMap<u64, Won>,
     /// For each generation, the entries that a protecting backup has held.
     pub(super) held_by_backup: BTreeMap<u64, u64>,
@@ -302,6 +310,7 @@ impl World {
             frames_stray: random.one_in(4),
             register,
             unmounted: None,
+            removal: None,
             won: BTreeMap::new(),
             held_by_backup: BTreeMap::new(),
             machine_log: (Vec::new(), 0),
@@ -355,7 +364,7 @@ impl World {
             self.on_event(event);
         }
         if !self.over && self.checker.broken.is_empty() {
-            self.demand_progress();
+            if self.is_removed() { self.demand_end() } else { self.demand_progress() }
         }
     }
 
@@ -440,6 +449,7 @@ impl World {
             Event::CatchUp(member) => self.catch_up(member),
             Event::MemberReturns(member) => self.member_returns(member),
             Event::RegisterReturns => self.register_returns(),
+            Event::Removal => self.advance_removal(),
             Event::Cut { wire, until } => self.cut(wire, until),
             Event::Fault => self.strike(),
             Event::Switch => {
