@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use crate::client::memory::Memory;
 use crate::client::statistics::Statistics;
 use crate::disk::Sickness;
-use crate::log::store::Identity;
+use crate::log::store::{Identity, LogStore};
 use crate::member::{Address, MemberId};
 use crate::peer::link::Links;
 use crate::raft::contact::Contact;
@@ -32,6 +32,8 @@ pub struct Core<N> {
     pub environment: Environment,
     /// The Raft consensus.
     pub raft: Raft,
+    /// Its log.
+    pub(crate) log: LogStore,
     /// The replicated state.
     pub replica: Arc<Replica>,
     /// The connections to other members.

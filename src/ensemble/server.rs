@@ -28,7 +28,7 @@ use crate::raft::divergence::{Diverged, Divergence};
 use crate::raft::group::{self, Beginning};
 use crate::raft::machine::{self, Machine, SnapshotFileError, SnapshotStore};
 use crate::raft::network::Factory;
-use crate::raft::{Raft, election, propose};
+use crate::raft::{Raft, election, progress, propose};
 use crate::replica::mailbox::CloseReason;
 use crate::replica::pending::Waiter;
 use crate::replica::{Replica, State};
@@ -184,7 +184,6 @@ pub struct Member<N: Net> {
     peers: N::Listener,
     clients: N::Listener,
     beginning: Beginning,
-    log: LogStore,
     divergence: Divergence,
 }
 
@@ -223,6 +222,7 @@ impl<N: Net> Member<N> {
             settings,
             environment,
             raft,
+            log: log.clone(),
             replica,
             links,
             contact: Contact::default(),
@@ -234,7 +234,7 @@ impl<N: Net> Member<N> {
             removed: watch::Sender::new(false),
             changing: tokio::sync::Mutex::new(()),
         });
-        Ok(Member { core, groups, peers, clients, beginning, divergence: Divergence::new(log.clone()), log })
+        Ok(Member { core, groups, peers, clients, beginning, divergence: Divergence::new(log) })
     }
 
     /// Whether the member has ended because the others have lost changes that it has. It must not run again then: see
@@ -262,10 +262,10 @@ impl<N: Net> Member<N> {
     /// Runs the member until `stop` completes or an error occurs.
     pub async fn run(self, stop: impl Future<Output = ()>) -> Result<End, RunError> {
         let mut has_diverged = self.has_diverged();
-        let Member { core, groups, peers, clients, beginning, log, divergence } = self;
+        let Member { core, groups, peers, clients, beginning, divergence } = self;
         let raft = core.raft.clone();
         let watched = core.clone();
-        let tasks: [AnyFuture<()>; 12] = [
+        let tasks: [AnyFuture<()>; 13] = [
             Box::pin(peer::serve::listen_with(core.clone(), peers, Some(divergence))),
             Box::pin(client::listen::listen(core.clone(), clients)),
             Box::pin(election::campaign(core.clone())),
@@ -273,7 +273,8 @@ impl<N: Net> Member<N> {
             Box::pin(propose::forward(core.clone())),
             Box::pin(propose::propose(core.clone(), groups)),
             Box::pin(report_heard(core.clone())),
-            Box::pin(maintain(core.clone(), log)),
+            Box::pin(maintain(core.clone())),
+            Box::pin(progress::announce(core.clone())),
             Box::pin(watch_majority(core.clone())),
             Box::pin(tend_members(core.clone())),
             Box::pin(group::begin(core.clone(), beginning)),
@@ -413,7 +414,7 @@ async fn report_heard<N: Net>(core: Arc<Core<N>>) {
 
 /// Periodic tasks. Every member limits the length of its log and drops links to removed members. The leader also ends
 /// expired sessions and deletes empty containers.
-async fn maintain<N: Net>(core: Arc<Core<N>>, log: LogStore) {
+async fn maintain<N: Net>(core: Arc<Core<N>>) {
     let mut looks = Looks::on(core.links.net());
     let mut containers_at = Instant::now() + core.settings.container_check;
     loop {
@@ -424,7 +425,7 @@ async fn maintain<N: Net>(core: Arc<Core<N>>, log: LogStore) {
             next_majority(&core, period / 2).await;
         }
         let now = Instant::now();
-        keep_log_short(&core, &log).await;
+        keep_log_short(&core).await;
         let members: Vec<_> = {
             let metrics = core.raft.server_metrics();
             let metrics = metrics.borrow();
@@ -469,7 +470,7 @@ async fn tend_members<N: Net>(core: Arc<Core<N>>) {
 }
 
 /// Starts a snapshot when the log has become long.
-async fn keep_log_short<N: Net>(core: &Core<N>, log: &LogStore) {
+async fn keep_log_short<N: Net>(core: &Core<N>) {
     let (applied, snapshot) = {
         let metrics = core.raft.data_metrics();
         let metrics = metrics.borrow();
@@ -477,9 +478,9 @@ async fn keep_log_short<N: Net>(core: &Core<N>, log: &LogStore) {
         (index(&metrics.last_applied), index(&metrics.snapshot))
     };
     let long = applied.saturating_sub(snapshot) >= core.settings.snapshot_entries
-        || log.bytes_since_snapshot() >= core.settings.snapshot_bytes;
+        || core.log.bytes_since_snapshot() >= core.settings.snapshot_bytes;
     if long && applied > snapshot && core.sickness().is_none() {
-        log.begin_snapshot();
+        core.log.begin_snapshot();
         // openraft reports errors of the snapshot itself.
         let _ = core.raft.trigger().snapshot().await;
     }

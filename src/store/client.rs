@@ -20,6 +20,7 @@ use crate::catalogue::{CatalogueError, Known, Numbered};
 use crate::chain::client::{Action, Client, FIRST_OTHER_ID};
 use crate::chain::config::{Config, NodeId};
 use crate::chain::detours::{Detours, Effect};
+use crate::chain::lineage::LogMark;
 use crate::chain::message::{Consistency, Refusal, Reply, Request, Wish};
 use crate::chain::snapshots::SnapshotError;
 use crate::chain::storage::{BLOCK_BYTES, Change};
@@ -70,6 +71,7 @@ pub struct ChainVolume {
     end: Arc<OnceLock<Refusal>>,
     /// When the last answer's promise of room lapses.
     promised_until_ns: Arc<AtomicU64>,
+    log_mark: watch::Sender<Option<LogMark>>,
 }
 
 enum Wishes {
@@ -163,7 +165,7 @@ impl ChainVolume {
         let waiting = BTreeMap::from([(CLAIM, Waiting::new(answer, None))]);
         let (links, (connected, connections), end) = (BTreeMap::new(), mpsc::unbounded_channel(), Arc::default());
         let (known, own_end) = (known.clone(), Arc::clone(&end));
-        let promised_until_ns = Arc::default();
+        let (promised_until_ns, log_mark) = (Arc::default(), watch::Sender::default());
         let mut task = Task {
             local,
             known,
@@ -180,11 +182,13 @@ impl ChainVolume {
             waiting,
             end: own_end,
             promised_until_ns: Arc::clone(&promised_until_ns),
+            log_mark: log_mark.subscribe(),
         };
         task.act(actions);
         tokio::spawn(task.run(inbox, answers));
         let window = Arc::new(Semaphore::new(WINDOW));
-        let volume = ChainVolume { size: volume.size, generation, patience, asks, window, end, promised_until_ns };
+        let volume =
+            ChainVolume { size: volume.size, generation, patience, asks, window, end, promised_until_ns, log_mark };
         timeout(patience, claimed).await?.map_err(|_| volume.ended())??;
         Ok(volume)
     }
@@ -216,6 +220,17 @@ impl ChainVolume {
         let bytes = writes.iter().map(|(_, data)| data.len()).sum::<usize>().min(WINDOW);
         let changes = writes.into_iter().map(|(at, data)| Change::Write { at, data }).collect();
         self.ask_for(Wishes::InOrder(changes), bytes as u32).await.map(drop)
+    }
+
+    /// The next changes depend on this part of a machine log.
+    pub fn set_log_mark(&self, mark: LogMark) {
+        self.log_mark.send_replace(Some(mark));
+    }
+
+    /// The part of a machine log on which the volume's contents depend.
+    pub async fn log_mark(&self) -> io::Result<Option<LogMark>> {
+        let question = Wish::Read { at: LogMark::QUESTION, length: 0, consistency: Consistency::Strong };
+        Ok(LogMark::decode(&self.ask(question, 1).await?))
     }
 
     fn ended(&self) -> io::Error {
@@ -344,8 +359,8 @@ struct Task {
     detours: Arc<Mutex<Detours>>,
     /// Each ends with its node, and whether that has answered.
     probes: JoinSet<(NodeId, bool)>,
-    /// Each request says whether it relies on a promise of room.
-    links: BTreeMap<NodeId, NodeConnection<(Request, bool)>>,
+    /// Each request says whether it relies on a promise of room, and on which part of a machine log.
+    links: BTreeMap<NodeId, NodeConnection<ExtendedRequest>>,
     /// The nodes with a new connection.
     connections: mpsc::UnboundedReceiver<NodeId>,
     connected: mpsc::UnboundedSender<NodeId>,
@@ -354,7 +369,10 @@ struct Task {
     /// Why the client can go on no more.
     end: Arc<OnceLock<Refusal>>,
     promised_until_ns: Arc<AtomicU64>,
+    log_mark: watch::Receiver<Option<LogMark>>,
 }
+
+type ExtendedRequest = (Request, bool, Option<LogMark>);
 
 fn lock(detours: &Mutex<Detours>) -> MutexGuard<'_, Detours> {
     detours.lock().unwrap_or_else(PoisonError::into_inner)
@@ -539,6 +557,6 @@ impl Task {
         });
         self.retries.on_send(&request);
         let is_promised = self.client.is_in_series(request.id);
-        link.send(Outgoing::Now((request, is_promised)));
+        link.send(Outgoing::Now((request, is_promised, *self.log_mark.borrow())));
     }
 }

@@ -3,6 +3,9 @@
 //!
 //! They are one small value beside the catalogue, whose every change all processes would read. A log's mark has the
 //! generation in place of the epoch, and the number after its last durable entry.
+//!
+//! Each node has a mark too, under the identity of its disk: epoch 0, and the progress counter that the disk holds. The
+//! other marks show only that *some* node is recent. This one tells a node that has gone back from one that lags.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -17,8 +20,10 @@ use crate::chain::storage::Version;
 const BUSY_SECONDS: usize = 5;
 /// Any other one is written after this time, ns.
 const MAX_DELAY_NS: u64 = 60_000_000_000;
+/// The epoch of a node's mark. Those of volumes and logs begin at 1.
+pub(crate) const NODE_EPOCH: u64 = 0;
 
-/// Marks by the number of their volume or log.
+/// Marks by the number of their volume or log, or by the identity of their node.
 pub type Marks = BTreeMap<u64, Version>;
 
 /// Decides when the marks of one node are written.
@@ -43,34 +48,21 @@ impl Batching {
                 }
             }
         }
-        self.due(now)
-    }
-
-    /// The marks to write now.
-    pub(crate) fn due(&self, now: u64) -> Option<Marks> {
         let is_due = |rises: &VecDeque<(Version, u64)>| {
             rises.len() >= BUSY_SECONDS || rises.front().is_some_and(|(_, since)| now >= since + MAX_DELAY_NS)
         };
         self.waiting.values().any(is_due).then(|| self.newest())
     }
 
-    fn newest(&self) -> Marks {
+    /// The marks that are not written yet.
+    pub(crate) fn newest(&self) -> Marks {
         self.waiting.iter().filter_map(|(number, rises)| Some((*number, rises.back()?.0))).collect()
-    }
-
-    /// The arbiter has these marks, which another node may have written.
-    pub(crate) fn on_held(&mut self, held: &Marks) {
-        self.waiting.retain(|number, rises| {
-            while let Some((mark, _)) = rises.pop_front_if(|(mark, _)| Some(&*mark) <= held.get(number)) {
-                self.written.insert(*number, mark);
-            }
-            !rises.is_empty()
-        });
     }
 
     /// The arbiter has the marks that were returned last.
     pub fn on_written(&mut self) {
-        self.on_held(&self.newest());
+        self.written.extend(self.newest());
+        self.waiting.clear();
     }
 }
 
@@ -102,7 +94,7 @@ impl Known {
         Ok(spawn_blocking(move || read(&*value)).await.expect("reading does not panic")?.1)
     }
 
-    /// Raises marks, and removes those of deleted volumes and logs.
+    /// Raises marks, and removes those of deleted volumes and logs, and of removed nodes.
     #[doc(hidden)]
     pub async fn raise_marks(&self, raised: Marks) -> Result<(), CatalogueError> {
         let (Some(value), newest) = (self.marks(), self.newest()) else { return Ok(()) };
@@ -114,7 +106,11 @@ impl Known {
                     let held = new.entry(*of).or_default();
                     *held = *mark.max(held);
                 }
-                new.retain(|of, _| !newest.catalogue.deleted.contains(of));
+                let is_node = |of: &u64| newest.catalogue.nodes.values().any(|node| node.log_node.0 == *of);
+                new.retain(|of, mark| match mark.epoch {
+                    NODE_EPOCH => is_node(of),
+                    _ => !newest.catalogue.deleted.contains(of),
+                });
                 if new == old || value.set(number + 1, &serde_json::to_vec(&new)?).map_err(CatalogueError::Register)? {
                     return Ok(());
                 }
@@ -143,16 +139,5 @@ mod tests {
     #[test]
     fn a_busy_mark_is_written_every_five_seconds_a_quiet_one_after_a_minute_and_an_idle_one_never() {
         assert_eq!([writes(1), writes(40), writes(1000)], [vec![4, 9, 14], vec![60, 140], vec![60]]);
-    }
-
-    #[test]
-    fn what_another_node_has_written_is_not_written_again_and_what_it_has_missed_waits_no_longer() {
-        let (mut batching, second) = (Batching::default(), 1_000_000_000);
-        let marks = |number| Marks::from([(7, Version { epoch: 1, number })]);
-        assert_eq!(batching.on_second(0, &marks(1)), None);
-        assert_eq!(batching.on_second(59 * second, &marks(2)), None);
-        assert_eq!(batching.on_second(60 * second, &marks(2)), Some(marks(2)));
-        batching.on_held(&marks(1));
-        assert_eq!([118, 119].map(|at| batching.on_second(at * second, &marks(2))), [None, Some(marks(2))]);
     }
 }

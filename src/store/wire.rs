@@ -9,7 +9,7 @@
 //! | caller | sends | gets |
 //! | --- | --- | --- |
 //! | another node | [`NodeFrame`]s; the extension says whether it has room to spare, and for which writes, and may have its lineage | nothing |
-//! | a client | [`Request`](crate::chain::message::Request)s; the extension says whether it relies on a promise of room | [`Answer`]s; the extension renews or ends that promise |
+//! | a client | [`Request`](crate::chain::message::Request)s; the extension says whether it relies on a promise of room, and may have a [`LogMark`](crate::chain::lineage::LogMark) | [`Answer`]s; the extension renews or ends that promise |
 //! | the same, with another node's number as the extension | the same, which is passed on to that node | that node's answers |
 //! | a host or node that uses the log of a machine | [`Request`](crate::machine_log::message::Request)s | [`Reply`](crate::machine_log::message::Reply)s |
 //! | a host or node that uses the snapshots of a machine; the extension qualifies its request | the content of one | [answers](crate::machine_log::snapshots) |

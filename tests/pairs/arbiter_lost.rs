@@ -131,8 +131,18 @@ fn a_pair_whose_register_is_gone_says_so_before_anybody_dies_and_goes_on_when_it
     load.work_for(Duration::from_secs(1), &mut random);
     assert_eq!(pair.status(1).expect("it waits").state.as_str(), "asking");
     std::fs::remove_dir(&here).expect("nobody has written there");
+    let backup = here.with_extension("backup");
+    assert!(std::process::Command::new("cp").arg("-a").args([&away, &backup]).status().expect("there is cp").success());
     std::fs::rename(&away, &here).expect("and back");
     pair.waits_for(1, "unprotected");
+
+    // The same holds for a register that has gone back to a backup.
+    std::fs::rename(&here, here.with_extension("newer")).expect("and lost again");
+    std::fs::rename(&backup, &here).expect("the backup in its place");
+    let older = RegisterStatus::Gone { expected: 2, held: Some(1) };
+    pair.says(1, "that it is older", |status| status.arbiter.as_ref().filter(|it| it.register == older).map(drop));
+    let (ok, text) = lockstep(&["register", &pair.consoles[1], "--arbiter", &arbiter]);
+    assert!(ok && text.contains("with generation 2"), "{text}");
     load.finish(&mut random);
 }
 

@@ -72,6 +72,8 @@ pub enum Problem {
     ServiceFails { service: Service, error: String },
     /// The machine's arbiter is cut off from the majority.
     ArbiterIsolated,
+    /// The machine's disk is an earlier image, and its arbiter has not caught up.
+    ArbiterOutdated,
     /// The machine cannot connect to others that live.
     Unreachable { machines: Vec<String> },
     /// The machine's clock differs from this computer's.
@@ -227,6 +229,7 @@ impl Finding {
             | ServiceFails { .. }
             | CannotTakePart { .. }
             | ArbiterIsolated
+            | ArbiterOutdated
             | Unreachable { .. }
             | ClockDiffers { .. }
             | Leaving { .. }
@@ -396,6 +399,11 @@ impl fmt::Display for Problem {
             ),
             CannotTakePart { reason } => f.write_str(reason),
             ArbiterIsolated => f.write_str("its arbiter is cut off from the others"),
+            ArbiterOutdated => f.write_str(
+                "its disk was restored from an image, so its arbiter counts for no majority until it has caught up. Start \
+                 the other machines. If one is lost for good, run `lockstep cluster recover` on the host with the newest \
+                 data",
+            ),
             RunnerCutOff { host } => write!(f, "its host {host} has no link to its clients: check the cable"),
             Unreachable { machines } => write!(f, "it does not reach {}: check the network", machines.join(", ")),
             ClockDiffers { seconds } => write!(f, "its clock differs from this computer's by {seconds} s"),

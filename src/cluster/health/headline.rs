@@ -108,7 +108,7 @@ fn is_of_application(finding: &Finding, vms: &Vms) -> bool {
 fn depth(finding: &Finding) -> u8 {
     use Problem::*;
     match (&finding.problem, finding.severity()) {
-        (CannotTakePart { .. }, _) => 0,
+        (CannotTakePart { .. } | ArbiterOutdated, _) => 0,
         (NoRecords { .. }, _) => 1,
         (CopyAwaited { .. } | OldNodeWaits { .. } | OldDisk(_), Severity::Outage) => 2,
         (MachineDown { .. } | SickDisk { .. } | NoInodes { .. }, _) => 3,

@@ -292,6 +292,8 @@ impl<'a> Machines<'a> {
             let is_isolated = self.seen.error.is_none() && machine.arbiters.contains(&ArbiterMode::Isolated);
             problems.extend(is_isolated.then_some(Problem::ArbiterIsolated));
         }
+        let is_outdated = self.reports(name).any(|report| report.has_outdated_arbiter);
+        problems.extend(is_outdated.then_some(Problem::ArbiterOutdated));
         problems.extend(self.slowness(machine));
         problems.extend(self.reports(name).find_map(|report| report.failed_trial.clone()).map(Problem::TrialFailed));
         let agent = self.seen.view.hosts.get(name).and_then(|host| host.record.as_ref());

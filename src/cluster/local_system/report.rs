@@ -32,6 +32,9 @@ pub struct HostReport {
     pub failures: Vec<Failure>,
     /// The other machines of its cluster to which it cannot connect.
     pub unreachable: Vec<String>,
+    /// Whether its arbiter's disk is an earlier image, and has not caught up.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_outdated_arbiter: bool,
     /// Its failure in the trial of replay.
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -24,6 +24,7 @@ use tokio::time::{sleep, timeout};
 
 use super::clone_probe::CloneProbe;
 use super::local::{self, AGENT_OPTIONS, DATA, INSTANCE, MEMBER_PORT, Membership, PEER_PORT, VM_PORTS};
+use super::mirror::{self, Mirror};
 use super::notifier::{self, Notifier};
 use super::port::{self, Claim, News};
 use super::record::Arbiters;
@@ -77,12 +78,13 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
     let listener = TcpListener::bind((any, MEMBER_PORT)).await;
     let listener = listener.with_context(|| format!("cannot listen on TCP port {MEMBER_PORT}"))?;
     let for_newcomers = Arc::new(OnceLock::new());
-    let reporter = Reporter::start(Path::new(DATA)).context("cannot start a thread")?;
     limit_realtime_share().context("cannot start a thread")?;
+    let reporter = Reporter::start(&me.id, Path::new(DATA)).context("cannot start a thread")?;
     clones::set_mark(false);
     let probe =
         CloneProbe::open().inspect_err(|error| note!("warning: cannot look for clones on the link: {error:#}")).ok();
-    let server = task::spawn(port::serve(listener, for_newcomers.clone(), reporter.clone()));
+    let mirror = Mirror::load();
+    let server = task::spawn(port::serve(listener, for_newcomers.clone(), reporter.clone(), mirror.clone()));
     let arbiter = Process::new(Service::Arbiter, &reporter);
     let mut processes = Processes { arbiter, agent: Process::new(Service::Agent, &reporter) };
     let (mut notifier, notifications) = (Notifier::new(), watch::Sender::new(notifier::cached_settings()));
@@ -90,6 +92,7 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
         if let Err(end) = catch_up(&me.id, probe.as_ref()).await {
             return anyhow::Ok(end);
         }
+        mirror::adopt_newer(&me.id).await?;
         let arbiters = Arbiters::open()?;
         let _ = for_newcomers.set(arbiters.clone());
         let announced = async {
@@ -101,6 +104,7 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
             () = tend(&arbiters, &me.id) => {}
             () = hear_of_removal(&me.id) => {}
             () = notifier::follow(&arbiters.sessions, &notifications) => {}
+            never = mirror.keep(&arbiters.sessions, &me.id) => match never {},
             () = announced => {}
         }
         Ok(End::Removed)
@@ -358,7 +362,7 @@ fn arbiter_arguments(roster: &Roster, me: &Member, address: IpAddr) -> Vec<Strin
     });
     let (number, peers) = (me.seat.map_or(0, |seat| seat.number), peers.collect::<Vec<_>>().join(","));
     let client = SocketAddr::new(address, roster::ARBITER_PORT);
-    let data = format!("{DATA}/arbiter-{number}");
+    let data = local::arbiter_directory(number);
     let mut arguments = words(&format!("arbiter --id {number} --peers {peers} --client {client} --data {data}"));
     arguments.extend(words(ARBITER_TIMES));
     // It has a real-time priority, and must not take all processors.

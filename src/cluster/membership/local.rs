@@ -45,6 +45,11 @@ pub fn now_s() -> u64 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
+/// The directory of the arbiter with this number.
+pub fn arbiter_directory(number: u32) -> String {
+    format!("{DATA}/arbiter-{number}")
+}
+
 /// Makes this process use these keys, and the roster beside them.
 pub fn use_keys(path: &Path) {
     lockstep_transport::configure(Settings { keys: Some(path.into()), ..lockstep_transport::settings() });

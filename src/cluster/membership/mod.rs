@@ -17,6 +17,7 @@
 //! | `clones` | finds out whether another machine already is a member |
 //! | `clone_probe` | the same on the local link, where both have one address |
 //! | `seats` | decides who runs an arbiter |
+//! | `mirror` | a copy of a sole arbiter's records, in case its host is restored from an image |
 //! | `copies` | adds storage nodes to volumes, and takes them out |
 //! | `survey` | what a removal has to move, and where |
 //! | `daemon`, `service`, `unit` | the daemon, and how it is started |
@@ -34,6 +35,7 @@ mod daemon_reports;
 mod data;
 pub mod join;
 mod local;
+mod mirror;
 mod notifier;
 mod port;
 #[doc(hidden)]

@@ -9,7 +9,8 @@
 //! client: with a token, an `Application`
 //! server: the roster that lists the client
 //! client: as a member, from version 2 on, it may send a `Request`
-//! server: a `HostReport`, from version 3 on the result of a `Task`, or from 5 on whether a `Claim` is contested
+//! server: a `HostReport`, from version 3 on the result of a `Task`, from 5 on whether a `Claim` is contested, or from 6 on
+//!         the `Records` of its mirror
 //! ```
 //!
 //! The greeting has the server's [`VERSION`]. A client speaks that or its own, whichever is older, and says which. Release
@@ -34,13 +35,14 @@ use tokio::time::timeout;
 
 use super::connection::{ANSWER_TIME, closed_ports, connect};
 use super::local::{INSTANCE, MEMBER_PORT, Membership, STORE_PORT, now_s};
+use super::mirror::{Mirror, Records};
 use super::record::{Arbiters, Record};
 use super::reporter::Reporter;
 use super::tasks::Task;
 use crate::local_system::report::{DISK_PATIENCE, HostReport};
 
 /// The version of these messages.
-const VERSION: u32 = 5;
+const VERSION: u32 = 6;
 
 const MAGIC: &[u8; 8] = b"lockstep";
 const BY_TOKEN: u8 = b't';
@@ -50,6 +52,8 @@ const AS_MEMBER: u8 = b'm';
 const APPLICATION_TIME: Duration = Duration::from_secs(30);
 /// The most ports that are tried for a newcomer.
 const PROBES: usize = 16;
+/// The most bytes of a message with a mirror's records.
+const MAX_RECORDS_BYTES: usize = 256 << 20;
 
 /// What the server says before it has proved anything. It only chooses the client's message.
 struct Hint;
@@ -95,6 +99,7 @@ enum Request {
     Report,
     Task { task: Task },
     FindHolder { claim: Claim },
+    Records { since: i64 },
 }
 
 /// A machine's claim to be the member that the roster lists at an address.
@@ -139,20 +144,27 @@ async fn send<T: Serialize>(stream: &mut Stream, message: &Result<T, String>) ->
 }
 
 async fn receive<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> anyhow::Result<T> {
+    receive_up_to(stream, 2 * roster::MAX_BYTES).await
+}
+
+async fn receive_up_to<T: DeserializeOwned>(
+    stream: &mut (impl AsyncRead + Unpin),
+    max_bytes: usize,
+) -> anyhow::Result<T> {
     let length = stream.read_u32().await? as usize;
-    ensure!(length <= 2 * roster::MAX_BYTES, "its message is too long");
+    ensure!(length <= max_bytes, "its message is too long");
     let mut bytes = vec![0; length];
     stream.read_exact(&mut bytes).await?;
     serde_json::from_slice::<Result<T, String>>(&bytes)?.map_err(|refusal| anyhow!(refusal))
 }
 
 /// Serves the port for ever. Newcomers are turned away until there are `arbiters`.
-pub async fn serve(listener: TcpListener, arbiters: Arc<OnceLock<Arbiters>>, reporter: Arc<Reporter>) {
+pub async fn serve(listener: TcpListener, arbiters: Arc<OnceLock<Arbiters>>, reporter: Arc<Reporter>, mirror: Mirror) {
     let mut acceptor = Acceptor::<()>::with_time("members and newcomers", APPLICATION_TIME);
     let talk = |socket, from| {
-        let (arbiters, reporter) = (arbiters.get().cloned(), reporter.clone());
+        let (arbiters, reporter, mirror) = (arbiters.get().cloned(), reporter.clone(), mirror.clone());
         async move {
-            if let Err(error) = answer(socket, arbiters, &reporter).await {
+            if let Err(error) = answer(socket, arbiters, &reporter, &mirror).await {
                 tracing::debug!(%from, "a connection to the daemon has ended: {error:#}");
             }
             None
@@ -161,7 +173,12 @@ pub async fn serve(listener: TcpListener, arbiters: Arc<OnceLock<Arbiters>>, rep
     acceptor.next(|| listener.accept(), talk).await;
 }
 
-async fn answer(mut socket: TcpStream, arbiters: Option<Arbiters>, reporter: &Reporter) -> anyhow::Result<()> {
+async fn answer(
+    mut socket: TcpStream,
+    arbiters: Option<Arbiters>,
+    reporter: &Reporter,
+    mirror: &Mirror,
+) -> anyhow::Result<()> {
     socket.set_nodelay(true)?;
     let mut opening = [0; MAGIC.len() + 1 + ID_LETTERS];
     socket.read_exact(&mut opening).await?;
@@ -186,6 +203,7 @@ async fn answer(mut socket: TcpStream, arbiters: Option<Arbiters>, reporter: &Re
                 Ok(Request::FindHolder { claim }) => {
                     send(&mut stream, &Ok(finds_holder(&claim, &Membership::required()?.id).await)).await
                 }
+                Ok(Request::Records { since }) => send(&mut stream, &Ok(mirror.since(since))).await,
                 Err(error) => send::<()>(&mut stream, &Err(error.to_string())).await,
             }
         }
@@ -416,6 +434,15 @@ pub async fn ask_for_holder(address: IpAddr, id: &str, claim: &Claim) -> anyhow:
     decide(address, id, (5, "0.8"), Request::FindHolder { claim: claim.clone() }).await
 }
 
+/// The records that the daemon at `address` mirrors, if they show the change `since` or a later one.
+pub async fn ask_for_records(address: IpAddr, id: &str, since: i64) -> anyhow::Result<Option<Records>> {
+    let (_, Some(Greeted { mut stream, version: version @ 6.. })) = greet((address, MEMBER_PORT), id).await? else {
+        return Ok(None);
+    };
+    send(&mut stream, &Ok(Versioned::to(version, Request::Records { since }))).await?;
+    timeout(APPLICATION_TIME, receive_up_to(&mut stream, MAX_RECORDS_BYTES)).await.context("no answer")?
+}
+
 /// The answers of all machines of a roster that give one, by name.
 pub async fn ask_all(roster: &Roster, id: &str) -> BTreeMap<String, Answer> {
     let asked = roster.machines().map(|(name, _, address)| {
@@ -536,8 +563,8 @@ mod tests {
                 let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
                 client.write_all(&opening).await.unwrap();
                 client.shutdown().await.unwrap();
-                let reporter = Reporter::start(&std::env::temp_dir()).unwrap();
-                let _ = answer(listener.accept().await.unwrap().0, None, &reporter).await;
+                let reporter = Reporter::start("", &std::env::temp_dir()).unwrap();
+                let _ = answer(listener.accept().await.unwrap().0, None, &reporter, &Mirror::default()).await;
                 let mut answered = Vec::new();
                 let _ = client.read_to_end(&mut answered).await;
                 answered

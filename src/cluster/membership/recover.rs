@@ -7,6 +7,7 @@
 //! The host keeps its keys, and the new roster lists all other members as removed. So it refuses them, and can prove to
 //! them who it is, which makes their daemons stop.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -28,8 +29,9 @@ use lockstep_transport::enrolment;
 use lockstep_transport::roster::{self, ARBITER_PORT, Kind, Roster, Seat, SeatState};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use tokio::task::JoinSet;
 
-use super::local::{self, DATA, Membership, PEER_PORT};
+use super::local::{self, DATA, Membership, PEER_PORT, arbiter_directory};
 use super::port::{self, News};
 use super::record::Record;
 use super::service::{self, Then};
@@ -110,13 +112,18 @@ async fn check_others(id: &str) -> anyhow::Result<()> {
     let seated = roster.machines().filter(|(_, member, _)| member.seat.is_some());
     let asked = seated.map(|(name, _, address)| {
         let name = name.clone();
-        async move { seats::who(address).await?.group.map(|_| name) }
+        async move { Some((name, seats::who(address).await?.group.map(|_| seats::is_outdated(address))?.await)) }
     });
-    let answering: Vec<String> =
-        tokio::task::JoinSet::from_iter(asked).join_all().await.into_iter().flatten().collect();
+    let is_outdated: BTreeMap<String, bool> =
+        JoinSet::from_iter(asked).join_all().await.into_iter().flatten().collect();
     let voters = roster.members.iter().filter(|(_, it)| it.seat.is_some_and(|seat| seat.state != SeatState::Joining));
     // This host's own arbiter counts even if it does not run, since it can be started.
-    let (there, lost): (Vec<_>, Vec<_>) = voters.partition(|(name, it)| it.id == id || answering.contains(name));
+    let (mut there, mut lost): (Vec<_>, Vec<_>) =
+        voters.partition(|(name, it)| it.id == id || is_outdated.contains_key(*name));
+    // An arbiter whose disk is an earlier image counts only if all are there.
+    if !lost.is_empty() {
+        lost.extend(there.extract_if(.., |(name, _)| is_outdated.get(*name) == Some(&true)));
+    }
     ensure!(
         there.len() <= lost.len(),
         "a majority of the arbiters is there ({}), so the cluster needs no recovery: `lockstep cluster start` starts a \
@@ -140,10 +147,6 @@ struct Old<'a> {
 
 fn catalogue_path() -> String {
     format!("{DEFAULT_ROOT}/store")
-}
-
-fn arbiter_directory(number: u32) -> String {
-    format!("{DATA}/arbiter-{number}")
 }
 
 impl<'a> Old<'a> {

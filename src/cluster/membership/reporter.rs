@@ -7,10 +7,12 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use futures_util::future::OptionFuture;
 use lockstep_transport::roster;
 
 use super::connection::closed_ports;
 use super::local::MEMBER_PORT;
+use super::seats;
 use crate::local_system::report::{DiskProbe, Failure, HostReport, Service};
 
 /// How much of the end of a process's output is searched for its last error.
@@ -21,14 +23,16 @@ const REMEMBERED: Duration = Duration::from_secs(30);
 
 /// Observes the daemon's disk and its children.
 pub struct Reporter {
+    /// The ID of its member.
+    id: String,
     disk: DiskProbe,
     failures: Mutex<Vec<(Instant, Failure)>>,
 }
 
 impl Reporter {
-    /// For the daemon with this directory.
-    pub fn start(data: &Path) -> io::Result<Arc<Self>> {
-        Ok(Arc::new(Reporter { disk: DiskProbe::start(data)?, failures: Mutex::default() }))
+    /// For the daemon of the member with this ID, and with this directory.
+    pub fn start(id: &str, data: &Path) -> io::Result<Arc<Self>> {
+        Ok(Arc::new(Reporter { id: id.into(), disk: DiskProbe::start(data)?, failures: Mutex::default() }))
     }
 
     /// The standard error for a child. It is passed on to the daemon's own, and its last line is kept.
@@ -57,13 +61,21 @@ impl Reporter {
     /// Examines the machine.
     pub async fn report(&self) -> HostReport {
         let mut report = HostReport::default();
-        let (disk, unreachable) = tokio::join!(self.disk.check(), unreachable_machines());
+        let (disk, unreachable, is_outdated) =
+            tokio::join!(self.disk.check(), unreachable_machines(), has_outdated_arbiter(&self.id));
+        report.has_outdated_arbiter = is_outdated;
         report.disks.extend(disk);
         report.unreachable = unreachable;
         let failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         report.failures.extend(failures.iter().filter(|(at, _)| at.elapsed() < REMEMBERED).map(|(_, it)| it.clone()));
         report
     }
+}
+
+async fn has_outdated_arbiter(id: &str) -> bool {
+    let roster = roster::current().unwrap_or_default();
+    let own = roster.with_id(id).and_then(|(_, me)| me.seat.and(me.address));
+    OptionFuture::from(own.map(seats::is_outdated)).await == Some(true)
 }
 
 /// The machines of the roster to which this one cannot connect. One that refuses the connection was reached.

@@ -22,6 +22,7 @@ use super::database::{Guarded, Medium};
 use super::entry::{self, CodecError};
 use crate::disk::Health;
 use crate::member::MemberId;
+use crate::raft::progress::Positions;
 use crate::raft::{Entry, LogId, StorageError, Types, Vote};
 
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
@@ -32,6 +33,7 @@ const START: &str = "start";
 const VOTE: &str = "vote";
 const PURGED: &str = "purged";
 const COMMITTED: &str = "committed";
+const POSITIONS: &str = "positions";
 
 /// The newest committed entry is stored with the next entries, but only this often: it costs the disk another page.
 const COMMITTED_PAUSE: Duration = Duration::from_secs(1);
@@ -113,6 +115,9 @@ struct Known {
     /// The newest entry that is known to be committed, and when one was last stored.
     committed: Option<LogId>,
     committed_stored_at: Option<Instant>,
+    /// How far the members are, and whether that has changed since it was stored.
+    positions: Positions,
+    has_new_positions: bool,
     /// The newest entries, without gaps up to the last.
     newest: BTreeMap<u64, Entry>,
     bytes: usize,
@@ -199,6 +204,7 @@ impl LogStore {
         let log = reading.open_table(LOG).map_err(database)?;
         let mut known = Known { vote: fact(&facts, VOTE)?, purged: fact(&facts, PURGED)?, ..Known::default() };
         (known.last, known.committed) = (known.purged, fact(&facts, COMMITTED)?);
+        known.positions = fact(&facts, POSITIONS)?.unwrap_or_default();
         // A leader must be elected anew. If its disk is an earlier image, it would give old numbers to new entries.
         known.vote.iter_mut().for_each(|vote| vote.committed &= vote.leader_id.node_id != identity.member);
         if let Some((_, bytes)) = log.last().map_err(database)? {
@@ -229,6 +235,22 @@ impl LogStore {
     pub(crate) fn note_committed(&self, log_id: Option<LogId>) {
         let mut known = self.known();
         known.committed = known.committed.max(log_id);
+    }
+
+    /// The index of the last entry; 0: there is none.
+    pub(crate) fn last_index(&self) -> u64 {
+        self.known().last.map_or(0, |last| last.index)
+    }
+
+    /// How far the members are known to be.
+    pub(crate) fn positions(&self) -> Positions {
+        self.known().positions.clone()
+    }
+
+    /// They are stored with the next entries, so that they cost no flush.
+    pub(crate) fn set_positions(&self, positions: Positions) {
+        let mut known = self.known();
+        (known.positions, known.has_new_positions) = (positions, true);
     }
 
     /// The entry with this index. `None`: the log does not have it, or cannot be read.
@@ -385,6 +407,9 @@ impl RaftLogStorage<Types> for LogStore {
             if let Some(committed) = known.committed.filter(|_| is_due) {
                 writes.push(Write::Fact(COMMITTED, entry::to_bincode(&committed)));
                 known.committed_stored_at = Some(Instant::now());
+            }
+            if std::mem::take(&mut known.has_new_positions) {
+                writes.push(Write::Fact(POSITIONS, entry::to_bincode(&known.positions)));
             }
         }
         callback.log_io_completed(self.write(writes).await.map_err(std::io::Error::other));

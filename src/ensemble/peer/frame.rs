@@ -42,7 +42,7 @@ pub enum Kind {
     Chunk = 16,
     /// The end of the snapshot. Needs a reply.
     SnapshotEnd = 17,
-    /// Checks that the peer is alive. Needs a reply.
+    /// Checks that the peer is alive, and may be about the members' progress. Needs a reply.
     Ping = 18,
     /// The reply to the frame with the same number.
     Reply = 20,

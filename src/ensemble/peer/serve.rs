@@ -19,7 +19,7 @@ use crate::member::MemberId;
 use crate::net::Net;
 use crate::raft::divergence::Divergence;
 use crate::raft::machine::{Meta, SnapshotFile};
-use crate::raft::{Vote, election, group};
+use crate::raft::{Vote, election, group, progress};
 use lockstep_transport::accept::{Acceptor, TimedWriter, with_write_timeout};
 
 /// The most connections at a time. Each member has one, and a second one while it sends a snapshot.
@@ -250,7 +250,7 @@ async fn take<N: Net>(
                 Ok::<_, Failure>(core.raft.install_full_snapshot(vote, snapshot).await?)
             });
         }
-        Kind::Ping => drop(answers.send((Kind::Reply, number, Bytes::new())).await),
+        Kind::Ping => drop(answers.send((Kind::Reply, number, progress::on_ping(core, from, &payload))).await),
         Kind::Who => {
             let who = Who { me: core.me.member, address: core.address.clone(), group: group::group(core) };
             let _ = answers.send((Kind::Reply, number, entry::to_bincode(&who).into())).await;

@@ -28,6 +28,7 @@ use crate::member::MemberId;
 use crate::net::Net;
 use crate::peer::frame::Kind;
 use crate::peer::message::{PreVote, PreVoteAnswer};
+use crate::raft::progress::{self, Report};
 use crate::raft::{LogId, Vote};
 
 /// When a leader's process dies, all members notice it at once. Each waits for a random part of this time, so that
@@ -122,40 +123,54 @@ fn last_entry<N>(core: &Core<N>) -> Option<LogId> {
 }
 
 /// Whether a majority would vote for this member. During a change of the configuration, this is a majority of both.
+///
+/// Members that have [gone back](progress) count only if all members agree: then no log is missing that could be newer.
 async fn would_win<N: Net>(core: &Arc<Core<N>>, voters: &[std::collections::BTreeSet<MemberId>]) -> bool {
     let nodes = core.raft.server_metrics().borrow().membership_config.clone();
     let pre_vote = PreVote { last: last_entry(core), members: *nodes.log_id() };
     let payload: bytes::Bytes = entry::to_bincode(&pre_vote).into();
+    // After a start, the first answers may come from members that have gone back together with this one.
+    let awaits_all = core.contact.heard().led.is_none();
     let mut answers = JoinSet::new();
     for (member, address) in nodes.nodes().filter(|(member, _)| **member != core.me.member) {
         let (link, payload, member) = (core.links.to(*member, address), payload.clone(), *member);
         answers.spawn(async move {
-            let answer = link.call(Kind::PreVote, payload).await.ok()?;
-            Some((member, entry::from_bincode::<PreVoteAnswer>(&answer).ok()?))
+            if awaits_all {
+                link.connections().wait_for(|count| count % 2 == 1).await.map(drop).ok()?;
+            }
+            // The report comes first, so it is there whenever the answer is.
+            let (report, answer) = tokio::join!(biased; Report::ask(&link), link.call(Kind::PreVote, payload));
+            Some((member, entry::from_bincode::<PreVoteAnswer>(&answer.ok()?).ok()?, report))
         });
     }
-    let (mut for_it, mut strangers) = (vec![core.me.member], Vec::new());
+    let (mut for_it, mut strangers, mut reports) = (vec![core.me.member], Vec::new(), vec![Report::of(core)]);
     let won = |for_it: &[MemberId]| {
         voters.iter().all(|config| 2 * config.iter().filter(|member| for_it.contains(member)).count() > config.len())
     };
+    let mut has_won = false;
     let asking = async {
         while let Some(answer) = answers.join_next().await {
-            match answer.ok().flatten() {
-                Some((member, PreVoteAnswer::For)) => for_it.push(member),
-                Some((member, PreVoteAnswer::NotAMember)) => strangers.push(member),
-                Some((_, PreVoteAnswer::Against)) | None => {}
+            let Ok(Some((member, answer, report))) = answer else { continue };
+            match answer {
+                PreVoteAnswer::For => for_it.push(member),
+                PreVoteAnswer::NotAMember => strangers.push(member),
+                PreVoteAnswer::Against => {}
             }
-            if won(&for_it) {
-                return true;
+            reports.extend(report.inspect(|report| progress::compare(core, report)));
+            let witnesses = for_it.iter().copied().filter(|member| !progress::has_gone_back(*member, &reports));
+            has_won = won(&Vec::from_iter(witnesses)) || voters.iter().flatten().all(|voter| for_it.contains(voter));
+            if has_won && !awaits_all {
+                return;
             }
         }
-        // A majority of the members that this one knew has removed it.
-        if won(&strangers) {
-            core.removed.send_replace(true);
-        }
-        false
     };
-    tokio::time::timeout(CANVASS_TIME, asking).await.unwrap_or(false)
+    // The answers so far decide.
+    let _ = tokio::time::timeout(CANVASS_TIME, asking).await;
+    // A majority of the members that this one knew has removed it.
+    if !has_won && won(&strangers) {
+        core.removed.send_replace(true);
+    }
+    has_won
 }
 
 /// Whether this member would vote for `candidate`.

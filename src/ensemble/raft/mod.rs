@@ -11,6 +11,7 @@ pub mod election;
 pub mod group;
 pub mod machine;
 pub mod network;
+pub mod progress;
 pub mod propose;
 
 openraft::declare_raft_types!(

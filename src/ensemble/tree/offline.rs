@@ -22,6 +22,19 @@ impl Tree {
         self.nodes.iter().map(|(path, node)| (&**path, node.data.as_deref().unwrap_or_default()))
     }
 
+    /// A tree with these nodes, each a path, its data and its version. Its next change follows `zxid`.
+    ///
+    /// # Panics
+    /// If a path is invalid.
+    pub fn with_nodes<'a>(nodes: impl IntoIterator<Item = (&'a str, Bytes, i32)>, zxid: i64) -> Self {
+        let mut tree = Tree { zxid, ..Tree::default() };
+        for (at, data, version) in nodes {
+            tree.put(at, data);
+            tree.change(at, |node| node.version = version);
+        }
+        tree
+    }
+
     /// Sets the data of a node. It is created if it is missing, and so are its parents.
     ///
     /// # Panics

@@ -29,11 +29,14 @@ use lockstep_arbiter::catalogue;
 use lockstep_machine::machine::blocks::SECTOR;
 use lockstep_os::task;
 use lockstep_store::catalogue::{Catalogue, CatalogueError, Known, Owner as Entry, Writer as LastWriter};
+use lockstep_store::chain::lineage::LogMark;
 use lockstep_store::chain::message::Refusal;
 use lockstep_store::client::{ChainVolume, refusal};
 use lockstep_store::growth;
+use lockstep_store::machine_log::client::Progress;
 use lockstep_store::volume::Volume as _;
 use lockstep_store::wire::MAX_DATA;
+use tokio::sync::watch;
 
 use self::calls::Calls;
 use self::last_write::LastWrite;
@@ -71,6 +74,8 @@ struct Volume {
     /// Held while this host claims the volume.
     claiming: Mutex<()>,
     last_write: LastWrite<ChainVolume>,
+    /// The number of the machine log that this host writes, and how much of it is durable.
+    log: Mutex<Option<(u64, watch::Receiver<Progress>)>>,
     /// The last field: its thread runs the connections.
     calls: Calls,
 }
@@ -142,6 +147,10 @@ impl Volume {
     {
         let writer = lock(&self.writer).clone();
         let Writer::Owns(client) = writer else { return Err(io::ErrorKind::Interrupted.into()) };
+        // The change was held until its entry was durable, so this mark includes that entry.
+        if let Some((log, progress)) = &*lock(&self.log) {
+            client.set_log_mark(LogMark::new(*log, progress.borrow().durable.unwrap_or(0)));
+        }
         match self.calls.wait(change(client.clone())) {
             Err(error) if is_fenced(&error) => self.lose(&client),
             Err(error) if is_unknown(&error) => self.replace(&client, error)?,
@@ -435,6 +444,10 @@ impl Fencing for Arc<Volume> {
         self.restores.store(true, SeqCst);
         other_writer(&self.known.newest().catalogue, &self.name, &self.vm)
     }
+
+    fn follow_log(&self, log: u64, progress: &watch::Receiver<Progress>) {
+        *lock(&self.log) = Some((log, progress.clone()));
+    }
 }
 
 /// Opens the volume `name`, and those that follow it in `spec`.
@@ -512,6 +525,7 @@ fn open_volume(spec: &DiskSpec, vm: &str, name: &str) -> Result<(Arc<Volume>, u6
         writer: Mutex::default(),
         claiming: Mutex::default(),
         last_write: LastWrite::default(),
+        log: Mutex::default(),
         calls,
     });
     Ok((volume, seen, metadata))

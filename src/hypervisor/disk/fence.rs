@@ -31,7 +31,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use lockstep_arbiter::versioned_file::{Directory, Folder, Published, Version, VersionedFile, VersionedFileError};
 use lockstep_store::catalogue::Writer;
+use lockstep_store::machine_log::client::Progress;
 use nix::libc;
+use tokio::sync::watch;
 
 use super::metadata::{ImageMetadata, MAX_BYTES, MetadataError};
 
@@ -55,6 +57,14 @@ pub trait Fencing: Send + Sync {
     fn begin_restore(&self) -> Option<Writer> {
         None
     }
+
+    /// The numbers of the volumes that make up the image.
+    fn volumes(&self) -> Vec<u64> {
+        Vec::new()
+    }
+
+    /// This host writes the machine log with this number. Volumes note with each change how much of it is durable.
+    fn follow_log(&self, _log: u64, _progress: &watch::Receiver<Progress>) {}
 }
 
 /// A host's right to change a shared image.

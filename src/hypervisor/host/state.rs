@@ -173,7 +173,8 @@ impl HostState {
             if let (Some(disk), Some(_)) = (&self.backends.disk, release_on) {
                 disk.write_through();
             }
-            self.machine_log = release_on.map(|on| HostLog::new(self.me.vm(), on, arbiter.clone()));
+            let disk = self.backends.disk.clone();
+            self.machine_log = release_on.map(|on| HostLog::new(self.me.vm(), on, arbiter.clone(), disk));
         }
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use lockstep_arbiter::ensemble::despite_election;
-use lockstep_arbiter::{Claim, Verdict};
+use lockstep_arbiter::{Arbiter, ArbiterError, Claim, Verdict};
 use lockstep_cluster::admin::lookup::Access;
 use lockstep_hypervisor::console_port::Port;
 use lockstep_hypervisor::control::commands::Ports;
@@ -23,7 +23,7 @@ const SEEN_WITHIN: Duration = Duration::from_secs(10);
 
 /// Restore a VM's register that the arbiter has lost.
 ///
-/// That happens if the arbiter's directory is emptied, or its ensemble is created anew. Without its register a VM
+/// That happens if the arbiter's directory is emptied or restored from a backup, or its ensemble is created anew. Without its register a VM
 /// continues to run, but neither host can take over from the other; `lockstep status` reports this. If the storage is
 /// only not mounted, or can be restored, do that instead: the VM notices it by itself.
 ///
@@ -39,6 +39,18 @@ fn register_of(status: &Status) -> RegisterStatus {
     status.arbiter.as_ref().map(|arbiter| arbiter.register.clone()).unwrap_or_default()
 }
 
+/// Gives a register that is empty or has gone back this claim. A claim advances it by only one generation.
+fn restore(arbiter: &dyn Arbiter, vm: &str, claim: &Claim) -> Result<Verdict, ArbiterError> {
+    let mut held = arbiter.read(vm)?.map(|held| held.generation).filter(|held| *held < claim.generation);
+    loop {
+        let generation = held.map_or(claim.generation, |held| held + 1);
+        match arbiter.compare_and_set(vm, held, &Claim { generation, ..claim.clone() })? {
+            Verdict::Won if generation < claim.generation => held = Some(generation),
+            verdict => return Ok(verdict),
+        }
+    }
+}
+
 /// Runs `lockstep register`.
 pub fn run(args: RegisterArgs) -> anyhow::Result<ExitCode> {
     runtime()?.block_on(async {
@@ -48,7 +60,7 @@ pub fn run(args: RegisterArgs) -> anyhow::Result<ExitCode> {
         let mut lost: Option<(String, Claim)> = None;
         for port @ Port { address, .. } in ports.iter() {
             let status = port.status(PATIENCE).await?;
-            let RegisterStatus::Gone { expected: generation, held: None } = register_of(&status) else {
+            let RegisterStatus::Gone { expected: generation, .. } = register_of(&status) else {
                 bail!("{address}: {}: the register is not lost", register_of(&status));
             };
             let host = u64::from_str_radix(&status.process, 16).context("cannot identify its process")?;
@@ -66,7 +78,7 @@ pub fn run(args: RegisterArgs) -> anyhow::Result<ExitCode> {
         }
         let (vm, claim) = lost.context("no host is named")?;
         let (arbiter, _) = lockstep_arbiter::open(uri).with_context(|| format!("{uri} cannot be used"))?;
-        if let Verdict::Lost(holder) = despite_election(|| arbiter.compare_and_set(&vm, None, &claim))? {
+        if let Verdict::Lost(holder) = despite_election(|| restore(&*arbiter, &vm, &claim))? {
             if holder.is_placeholder() {
                 bail!("`{vm}` was removed from {uri}, and its register was not lost: end its processes");
             }

@@ -8,9 +8,11 @@
 //! | branch | the volume has started from a disk, after this record |
 //! | confirmed | a client was told that the records up to this one are flushed |
 //! | whole | this member has the whole volume |
+//! | log | the next changes depend on this much of a machine log: see [`LogMark`] |
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::clients::Clients;
@@ -21,6 +23,7 @@ use super::storage::{Change, Record, Version};
 const BRANCH: u64 = 0x6c73_0001 << 32;
 const CONFIRMED: u64 = 0x6c73_0002 << 32;
 const WHOLE: u64 = 0x6c73_0003 << 32;
+const LOG: u64 = 0x6c73_0004 << 32;
 /// A confirmed version is stored as its number, and above these bits its distance from the note's own epoch.
 const NUMBER_BITS: u32 = 48;
 
@@ -32,6 +35,7 @@ pub(super) enum Note {
     Confirmed(Version),
     /// With [`Member::since`](super::config::Member::since).
     Whole(NodeId, u64),
+    Log(LogMark),
 }
 
 impl Note {
@@ -44,6 +48,7 @@ impl Note {
                 Err(_) => (CONFIRMED, 0),
             },
             Note::Whole(node, since) => (WHOLE | node, since),
+            Note::Log(LogMark { log, entries }) => (LOG | u64::from(log), entries),
         };
         let (version, change) =
             (Version { epoch, number: last.number + 1 }, Change::Clear { at: 0, length: 0, may_free: true });
@@ -63,6 +68,59 @@ pub(super) fn confirmed(clients: &Clients) -> Version {
 /// Whether the notes say that this membership has the whole volume.
 pub(super) fn is_whole(clients: &Clients, node: NodeId, since: u64) -> bool {
     since > 0 && clients.newest(WHOLE | node) == since
+}
+
+/// The part of a machine log that was durable when its VM changed a volume. The volume stores it before the change, so
+/// a restore can tell that a shorter log would give the guest older memory than its disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct LogMark {
+    /// The lower half of the log's random number.
+    log: u32,
+    /// The number after that of the last durable entry.
+    entries: u64,
+}
+
+impl LogMark {
+    /// A read of no bytes at this offset asks for a volume's newest mark. A node of release 0.8 answers with no bytes.
+    pub(crate) const QUESTION: u64 = 2;
+
+    /// The log with this number has so many durable entries.
+    pub fn new(log: u64, entries: u64) -> Self {
+        LogMark { log: log as u32, entries }
+    }
+
+    /// The entries that it needs of the log with this number.
+    pub fn entries_of(self, log: u64) -> u64 {
+        if self.log == log as u32 { self.entries } else { 0 }
+    }
+
+    /// The newest one among the notes.
+    pub(super) fn newest(clients: &Clients) -> Option<Self> {
+        let (client, entries, _) = clients.among(LOG..=LOG | u64::from(u32::MAX)).max_by_key(|(.., note)| *note)?;
+        Some(LogMark::new(client, entries))
+    }
+
+    /// Whether the notes need this much of the log already.
+    pub(super) fn is_noted(self, clients: &Clients) -> bool {
+        clients.newest(LOG | u64::from(self.log)) >= self.entries
+    }
+
+    /// Whether this record is the note of a mark. The change that depends on it follows at once.
+    pub(super) fn is_in(record: &Record) -> bool {
+        record.client >> 32 == LOG >> 32
+    }
+
+    /// The answer to [`QUESTION`](Self::QUESTION).
+    #[cfg(feature = "node")]
+    pub(crate) fn encode(mark: Option<Self>) -> Bytes {
+        mark.iter().flat_map(|mark| [mark.log.into(), mark.entries]).flat_map(u64::to_le_bytes).collect()
+    }
+
+    /// The mark in such an answer.
+    pub(crate) fn decode(answer: &Bytes) -> Option<Self> {
+        let [log, entries] = answer.as_chunks().0 else { return None };
+        Some(LogMark::new(u64::from_le_bytes(*log), u64::from_le_bytes(*entries)))
+    }
 }
 
 /// A start of the volume from a disk.
@@ -158,7 +216,8 @@ pub enum Doubt {
         /// Those of the chain.
         chain: u64,
     },
-    /// The volume would start from it, but it lacks at least so many confirmed records.
+    /// The volume would start from it, but it lacks at least so many confirmed records. 0: its disk has gone back, and
+    /// it may lack some.
     Outdated(u64),
 }
 

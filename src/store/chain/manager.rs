@@ -188,6 +188,12 @@ impl Manager {
         self.histories.get_or_insert_default().mark = mark;
     }
 
+    /// This manager's node has left the chain because its disk is an earlier image. The arbiter holds this mark.
+    pub fn on_gone_back(&mut self, now: u64, mark: Version) {
+        let histories = self.histories.get_or_insert_default();
+        (histories.mark, histories.gone_back_at) = (mark, Some(now));
+    }
+
     /// An operator has made this choice.
     #[doc(hidden)]
     pub fn set_choice(&mut self, choice: &Choice) {
@@ -208,6 +214,11 @@ impl Manager {
             return Some(doubt);
         }
         let (me, required) = (self.me?, self.required());
+        let is_silent = |member: &Member| !member.complete || self.recent(now, member.node).is_none();
+        let gone_back_at = self.histories.as_ref().and_then(|histories| histories.gone_back_at);
+        if gone_back_at.is_some_and(|at| now >= at + self.patience_ns) && config.members.iter().all(is_silent) {
+            return Some(Doubt::Outdated(required.number.saturating_sub(self.reports.of(me)?.last.number)));
+        }
         let is_old = |member: &Member| self.recent(now, member.node).is_none_or(|status| status.last < required);
         let is_stuck = config.members.iter().filter(|member| member.complete).all(is_old)
             && !config.members.iter().any(|member| self.serves(now, config, member))
@@ -263,6 +274,9 @@ impl Manager {
             self.culprits.used_at = Some(now);
         }
         self.on_report(now, me, status.clone(), lineage);
+        if let Some(histories) = self.histories.as_mut().filter(|_| !is_outside(me)) {
+            histories.gone_back_at = None;
+        }
         self.follow_members(now, config);
         if is_outside(me) && !self.may_join(now, config, me) {
             // Other managers cannot judge its copy, and old ones add every node that knows the present epoch.

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::clients::Clients;
 use super::config::{Config, NodeId};
 use super::lease::Lease;
+use super::lineage::LogMark;
 use super::message::{Envelope, Message, Reply, Request};
 use super::snapshots::Snapshots;
 use super::storage::{Command, Contents, Event, Uncommitted, Version, View};
@@ -317,7 +318,14 @@ impl Node {
         match input {
             Input::Tick => {}
             Input::Message(_) if !self.disk_works => {}
-            Input::Message(envelope) => self.on_envelope(now, envelope, out),
+            Input::Message(envelope) => {
+                // One acknowledgement is enough for a log's mark and its change.
+                let change_follows = matches!(&envelope.message, Message::Append(record) if LogMark::is_in(record));
+                self.on_envelope(now, envelope, out);
+                if change_follows {
+                    return;
+                }
+            }
             Input::Request(request) => self.on_request(now, request, out),
             Input::Storage(event) => self.on_storage(now, event, out),
             Input::Config(config) => self.on_config(now, config, out),

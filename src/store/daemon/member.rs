@@ -2,8 +2,8 @@
 //! and the volume's manager with the arbiter.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use lockstep_transport::timer::Pulse;
@@ -18,8 +18,8 @@ use crate::blocks::access::StoredVolume;
 use crate::blocks::error::StoreError;
 use crate::catalogue::{Catalogue, CatalogueError, VolumeRecord};
 use crate::chain::config::{Config, NodeId};
-use crate::chain::lineage::Lineage;
 use crate::chain::liveness::LateMembers;
+use crate::chain::lineage::{Lineage, LogMark};
 use crate::chain::manager::{Manager, PATIENCE_NS, Reason, Verdict};
 use crate::chain::message::{Envelope, Message, Refusal, Reply, Request, Wish};
 use crate::chain::node::{Action, Input, Node, Settings, Standing, Status};
@@ -75,6 +75,8 @@ type Asker = (mpsc::UnboundedSender<(Answer, Memory)>, Memory);
 pub struct Asked {
     /// The request.
     pub request: Request,
+    /// The part of a machine log on which a change depends.
+    pub log_mark: Option<LogMark>,
     /// Memory for the data of the request, or of its answer.
     pub memory: Memory,
     /// The client's connection.
@@ -129,7 +131,12 @@ impl Member {
         let mut node = Node::new(now, shared.me, settings, storage.contents()?);
         node.keep_lineage(volume.chain.epoch);
         let state = VolumeState { chain: node.config().clone(), status: node.status(now), reads: 0 };
-        let manager = Manager::on_node(shared.me, now, volume.nodes.clone(), PATIENCE_NS);
+        let mut manager = Manager::on_node(shared.me, now, volume.nodes.clone(), PATIENCE_NS);
+        if let Some(mark) =
+            shared.forgotten_volumes.lock().unwrap_or_else(PoisonError::into_inner).remove(&volume.number)
+        {
+            manager.on_gone_back(now, mark);
+        }
         let newest = shared.known.newest();
         let name = newest.catalogue.volumes.iter().find(|(_, listed)| listed.number == volume.number);
         let history = ChainLogger::new(name.map_or("", |(name, _)| name), volume.nodes.len(), &volume.chain);
@@ -301,7 +308,7 @@ impl Member {
     }
 
     fn on_request(&mut self, asked: Asked) {
-        let Asked { request, memory, answers } = asked;
+        let Asked { request, log_mark, memory, answers } = asked;
         if request.asks_for_chain() {
             self.manager.on_wait(boot_clock_ns());
             self.shared.trials.tell(Judge::on_wait);
@@ -312,6 +319,7 @@ impl Member {
         };
         self.asked.insert((request.client, request.id), (answers, for_answer));
         self.node.set_promised(self.shared.keeps_promise(self.number, self.node.config(), &request));
+        self.node.set_log_mark(log_mark);
         self.on(Input::Request(request), for_data);
     }
 
@@ -335,6 +343,9 @@ impl Member {
                     self.commands.give(command, memory);
                 }
                 Action::Reply { client, id, reply } => self.answer(client, id, Answered::Reply(reply)),
+                Action::Read { client, id, at: LogMark::QUESTION, length: 0, .. } => {
+                    self.answer(client, id, Answered::Data(LogMark::encode(self.node.log_mark())));
+                }
                 Action::Read { client, id, at, length, view } => self.read(client, id, (at, length), view),
                 Action::Fetch { to, epoch, snapshot, blocks } => {
                     self.send_later(to, epoch, move |storage| {

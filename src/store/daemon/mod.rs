@@ -13,6 +13,7 @@
 //! | `logs` | has machine logs repaired that nobody writes, and removes their old copies |
 //! | `marks` | tells the arbiter now and then what is durable |
 //! | [`number`] | finds the number of a node that is started without one |
+//! | `progress` | finds out whether the disk is an earlier image |
 //! | `promises` | promises room to clients whose writes complete early |
 //! | `proposals` | writes the changes of all chains to the catalogue, in batches |
 //! | `trials` | tries the speed of the other nodes |
@@ -37,6 +38,7 @@ mod logs;
 mod marks;
 pub mod member;
 pub mod number;
+mod progress;
 mod promises;
 mod proposals;
 pub mod repair;
@@ -69,11 +71,13 @@ use crate::link::{NodeConnection, Progress};
 use crate::machine_log;
 use crate::machine_log::files::FilesError;
 use crate::machine_log::server::Logs;
+use crate::marks::Marks;
 use crate::nbd;
 use crate::wire::{Caller, Content, CopyState, NodeFrame, NodeState, VolumeState};
 use commands::Commands;
 use disk::Disk;
 use member::{Asked, Event, Member, Report};
+use progress::DiskProgress;
 
 /// The time between two looks at the catalogue.
 const CATALOGUE_PAUSE: Duration = Duration::from_millis(500);
@@ -143,6 +147,8 @@ pub struct Shared {
     store: Arc<Store>,
     disk: Arc<Disk>,
     logs: Logs,
+    /// See [`DiskProgress::forgotten_volumes`]. A volume's task takes its own.
+    forgotten_volumes: std::sync::Mutex<Marks>,
     known: Known,
     links: RwLock<BTreeMap<NodeId, Peer>>,
     /// The progress of the connections from other nodes.
@@ -299,8 +305,11 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
     let (address, nbd, log_node) = (plan.listener.1, plan.nbd.1, logs.identity());
     let record = NodeRecord { address, nbd, process, log_node, site: plan.site, archive: plan.archive };
     let kept: Vec<String> = store.volumes()?.into_iter().map(|(name, _)| name).collect();
+    let progress = DiskProgress::check(&known, me, plan.data.join(LOGS), &logs).await?;
+    let has_gone_back = progress.has_gone_back();
     let enter = known.change(move |new| {
         new.catalogue.nodes.insert(me, record.clone());
+        new.catalogue.forget_copies(me, |volume| has_gone_back && progress::has_other_copy(volume, me));
         // A node makes a volume on its disk before it joins the chain. So these places were those of another disk.
         Ok(new.catalogue.forget_copies(me, |volume| !kept.contains(&volume.number.to_string())))
     });
@@ -322,6 +331,7 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
         store,
         disk,
         logs,
+        forgotten_volumes: progress.forgotten_volumes().into(),
         known: known.clone(),
         links: RwLock::default(),
         spare_room: watch::Sender::default(),
@@ -343,7 +353,7 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
     let asked = shared.clone();
     let ask = move |volume, request, answers| {
         // The client limits what it has under way. It asks again if this node does not keep the volume.
-        asked.tell(volume, Event::Request(Asked { request, memory: None, answers }));
+        asked.tell(volume, Event::Request(Asked { request, log_mark: None, memory: None, answers }));
     };
     let local = LocalNode { node: me, ask: Arc::new(ask) };
     let exports = watch::Sender::default();
@@ -360,7 +370,7 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
     tasks.spawn(shared.clone().delete_logs());
     tasks.spawn(trials::give(shared.clone()));
     tasks.spawn(trials::publish(shared.clone()));
-    tasks.spawn(marks::write(shared.clone()));
+    tasks.spawn(marks::write(shared.clone(), progress));
     tasks.spawn(logs::repair(shared.clone()));
     tasks.spawn(logs::remove_old_copies(shared.clone()));
     tasks.spawn(snapshots(known.clone(), log_node));

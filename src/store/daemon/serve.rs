@@ -21,14 +21,13 @@ use crate::blocks::error::StoreError;
 use crate::blocks::repair::DamagedBlock;
 use crate::blocks::space::Room;
 use crate::chain::config::NodeId;
-use crate::chain::lineage::Lineage;
+use crate::chain::lineage::{Lineage, LogMark};
 use crate::chain::message::{Refusal, Reply, Request, Wish};
 use crate::chain::storage::Change;
 use crate::link;
 use crate::nbd::handshake::Exports;
 use crate::wire::{
-    ACCEPTED, Answer, Answered, Caller, Content, FrameError, Hello, MAX_DATA, NodeFrame, put, read_extended,
-    read_with_raw_extension,
+    ACCEPTED, Answer, Answered, Caller, Content, FrameError, Hello, MAX_DATA, NodeFrame, put, read_with_raw_extension,
 };
 
 /// The most connections that are served at a time.
@@ -282,8 +281,9 @@ async fn serve_client(mut stream: Connection, volume: u64, shared: &Shared) -> R
     let (answers, ready) = mpsc::unbounded_channel();
     let reading = async {
         loop {
-            let (request, is_promised, length) = read_extended::<Request, bool>(&mut reader).await?;
-            if is_promised == Some(true) {
+            let (request, extension, length) = read_with_raw_extension::<Request>(&mut reader).await?;
+            let log_mark = extension.decode::<(bool, Option<LogMark>)>().and_then(|(_, mark)| mark);
+            if extension.decode() == Some(true) {
                 promises::lock(&shared.promises).on_promised(volume, &request);
             }
             let id = request.id;
@@ -320,7 +320,7 @@ async fn serve_client(mut stream: Connection, volume: u64, shared: &Shared) -> R
             } else {
                 take(&shared.memory_for_clients, bytes).await
             };
-            if !shared.tell(volume, Event::Request(Asked { request, memory, answers: answers.clone() })) {
+            if !shared.tell(volume, Event::Request(Asked { request, log_mark, memory, answers: answers.clone() })) {
                 refuse(Refusal::NotNow);
             }
         }

@@ -6,13 +6,12 @@
 use super::configuration::{Configuration, Replicas};
 use super::message::{Extent, Reply, ReplyBody, Request, RequestBody};
 use super::reader::{self, Reader};
-use super::recovery::{self, Recovery};
+use super::recovery::{self, Floor, Recovery};
 use super::relay::{Orders, Router};
 use super::upkeep::Upkeep;
 use super::writer::own_node::OwnNode;
 use super::writer::{self, NodeProgress, Settings, Writer};
 use super::{Addresses, Batch, MAX_BATCH_BYTES, NodeId, Token};
-use crate::chain::storage::Version;
 use crate::clock::boot_clock_ns;
 use crate::link::{NodeConnection, Outgoing};
 use crate::wire::Caller;
@@ -179,14 +178,17 @@ impl LogAccess {
     /// Finds the end of the log, for the host that has won `generation` at the arbiter. Waits as long as too few nodes
     /// answer. From then on, no earlier host makes anything durable.
     pub async fn recover(&self, generation: u64) -> Result<MachineLog, Fenced> {
-        Ok(self.recover_up_to(generation, Version::ZERO).await?.expect("every log reaches this mark"))
+        Ok(self.run(Recovery::new(generation, self.settings.retry_ns)).await?.expect("any read quorum will do"))
     }
 
-    /// The same, but it also waits for a node that has the log up to this [mark](crate::marks). `None`: no node has.
-    #[doc(hidden)]
-    pub async fn recover_up_to(&self, generation: u64, mark: Version) -> Result<Option<MachineLog>, Fenced> {
+    /// The same for a host that [depends on the nodes' entries](Recovery::up_to). `None`: their disks have gone back in
+    /// time, and durable entries may be lost.
+    pub async fn recover_up_to(&self, generation: u64, floor: Floor) -> Result<Option<MachineLog>, Fenced> {
+        self.run(Recovery::new(generation, self.settings.retry_ns).up_to(floor)).await
+    }
+
+    async fn run(&self, mut recovery: Recovery) -> Result<Option<MachineLog>, Fenced> {
         let (mut connections, mut events) = Connections::new(self.clone());
-        let mut recovery = Recovery::new(generation, self.settings.retry_ns).up_to(mark);
         let mut input = recovery::Input::Start;
         loop {
             let mut actions = Vec::new();

@@ -122,6 +122,9 @@ pub enum ReplyBody {
         /// The entries.
         batches: Vec<Batch>,
     },
+    /// Like [`Sealed`](Self::Sealed), but the node's disk has gone back in time, and it has not caught up. It may have
+    /// acknowledged more than this log has. Release 0.8 cannot read this reply, and so does not count the node either.
+    SealedWithGap(Extent),
 }
 
 /// The part of a log that a node has.

@@ -118,6 +118,15 @@ struct Waiting {
     reply: Reply,
 }
 
+/// What a node whose disk has gone back must make up for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Gap {
+    /// It may have promised to refuse the tokens before this one.
+    fence: Token,
+    /// It has caught up when it has the entries below this number. `None`: no writer has said how many are durable.
+    until: Option<u64>,
+}
+
 /// The state machine of a storage node, for one log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Node {
@@ -131,13 +140,26 @@ pub struct Node {
     waiting: VecDeque<Waiting>,
     full: bool,
     damaged: Option<u64>,
+    gap: Option<Gap>,
 }
 
 impl Node {
     /// A node that has just started. `state` is what its disk holds, all of it stable.
     pub fn new(state: NodeState) -> Self {
         let waiting = VecDeque::new();
-        Node { state, durable: 0, begun: None, written: 0, stable: 0, waiting, full: false, damaged: None }
+        Node { state, durable: 0, begun: None, written: 0, stable: 0, waiting, full: false, damaged: None, gap: None }
+    }
+
+    /// The disk is an earlier image, so the node has forgotten entries and promises. `fence` is the token of the
+    /// configuration at the arbiter, above which it can have promised nothing. It answers a seal with
+    /// [`ReplyBody::SealedWithGap`] until a writer has sent it all that is durable.
+    pub fn go_back(&mut self, fence: Token) {
+        self.gap.get_or_insert(Gap { fence, until: None });
+    }
+
+    /// Whether it has [gone back](Self::go_back), and not caught up.
+    pub fn has_gap(&self) -> bool {
+        self.gap.is_some()
     }
 
     /// The newest state, which may not be stable yet.
@@ -178,20 +200,37 @@ impl Node {
                 self.acknowledge(out);
             }
         }
+        let is_stable = self.stable >= self.written;
+        self.gap.take_if(|gap| is_stable && gap.until.is_some_and(|until| self.state.log.end >= until));
+    }
+
+    /// Learns from a request how far a node with a gap must get.
+    fn measure_gap(&mut self, from: Peer, token: Token, body: &RequestBody) {
+        // Until the writer has had an answer, it may count acknowledgements that this node has forgotten. So its first
+        // request does not tell, and neither do the copies of other nodes.
+        if let Some(gap) = &mut self.gap
+            && self.begun == Some((token, from))
+            && let RequestBody::Begin { durable: durable @ 1.., .. }
+            | RequestBody::Append { durable: durable @ 1.., .. } = body
+        {
+            gap.until.get_or_insert(*durable);
+        }
     }
 
     fn on_request(&mut self, from: Peer, Request { token, body }: Request, out: &mut Vec<Action>) {
         if let RequestBody::Read { first } = body {
             return self.on_read(from, token, first, out);
         }
-        if token < self.state.fence {
-            let reply = Reply { token: self.state.fence, body: ReplyBody::Refused };
-            return out.push(Action::Reply { to: from, reply });
+        let fence = self.gap.map_or(self.state.fence, |gap| gap.fence.max(self.state.fence));
+        if token < fence {
+            return out.push(Action::Reply { to: from, reply: Reply { token: fence, body: ReplyBody::Refused } });
         }
+        self.measure_gap(from, token, &body);
         match body {
             RequestBody::Seal => {
                 self.change(NodeState { fence: token, ..self.state.clone() }, out);
-                self.reply(from, ReplyBody::Sealed(self.state.log.clone()), out);
+                let sealed = if self.has_gap() { ReplyBody::SealedWithGap } else { ReplyBody::Sealed };
+                self.reply(from, sealed(self.state.log.clone()), out);
             }
             RequestBody::Begin { start, durable, history } => {
                 self.on_begin(from, token, start, history, out);

@@ -12,8 +12,9 @@
 //! search begins anew without that node, whose link may carry only short messages. If the others are too few for that,
 //! the new generation begins, and depends on that node until the copy is done.
 //!
-//! A node whose disk was restored from an earlier image has forgotten durable entries. So a read quorum whose log ends
-//! before the [mark](crate::marks) is not enough, and the recovery waits for more nodes.
+//! A node whose disk was restored from an earlier image has forgotten durable entries. If it knows that, it counts in no
+//! read quorum. In case it does not, a log that ends before the [`Floor`] is not enough either. The recovery waits for
+//! more nodes then.
 
 use super::NodeId;
 use super::configuration::Configuration;
@@ -21,11 +22,27 @@ use super::message::{Extent, Reply, ReplyBody, Request, RequestBody};
 use super::writer::{self, NodeProgress, Settings, Writer};
 use crate::chain::storage::Version;
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// How many times `retry_ns` a recovery waits for copies.
 const COPYING_PAUSES: u64 = 10;
+
+/// What is known to have been durable, for a host that depends on the nodes' entries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Floor {
+    /// The log's [mark](crate::marks) at the arbiter.
+    pub mark: Version,
+    /// The entries on which the VM's [volumes depend](crate::chain::lineage::LogMark).
+    pub entries: u64,
+}
+
+impl Floor {
+    fn is_reached_by(&self, log: &Extent) -> bool {
+        let end = Version { epoch: log.history.generation_at(log.end).unwrap_or(0), number: log.end };
+        end >= self.mark && log.end >= self.entries
+    }
+}
 
 /// An event for a recovery.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -86,6 +103,8 @@ pub struct Recovery {
     /// The arbiter was asked, and has not answered.
     awaits_configuration: bool,
     sealed: BTreeMap<NodeId, Extent>,
+    /// The sealed nodes whose disks have gone back in time.
+    with_gaps: BTreeSet<NodeId>,
     /// Copies the log that was found, as it is, to a write quorum.
     copying: Option<Box<Writer>>,
     /// When it stops waiting for the copies, or for a read quorum without the `shunned` nodes, ns.
@@ -98,7 +117,7 @@ pub struct Recovery {
     again_at: u64,
     is_over: bool,
     /// See [`Recovery::up_to`].
-    mark: Version,
+    floor: Option<Floor>,
 }
 
 impl Recovery {
@@ -111,6 +130,7 @@ impl Recovery {
             retry_ns,
             awaits_configuration: false,
             sealed: BTreeMap::new(),
+            with_gaps: BTreeSet::new(),
             copying: None,
             copying_ends: 0,
             shunned: Vec::new(),
@@ -118,27 +138,30 @@ impl Recovery {
             copied: None,
             again_at: 0,
             is_over: false,
-            mark: Version::ZERO,
+            floor: None,
         }
     }
 
-    /// The same recovery, which accepts no log that ends before this mark.
-    #[doc(hidden)]
-    pub fn up_to(self, mark: Version) -> Self {
-        Recovery { mark, ..self }
+    /// The same recovery for a host that depends on the nodes' entries. It counts no node that has gone back in time,
+    /// and accepts no log that ends before `floor`.
+    pub fn up_to(self, floor: Floor) -> Self {
+        Recovery { floor: Some(floor), ..self }
     }
 
-    fn reaches_mark(&self, log: &Extent) -> bool {
-        Version { epoch: log.history.generation_at(log.end).unwrap_or(0), number: log.end } >= self.mark
+    /// The log with all durable entries, if the sealed nodes prove that they have it.
+    fn found(&self, configuration: &Configuration) -> Option<Extent> {
+        let counts =
+            |node| self.sealed.contains_key(&node) && (self.floor.is_none() || !self.with_gaps.contains(&node));
+        let found = longest(self.sealed.values()).filter(|_| configuration.is_read_quorum(counts))?;
+        self.floor.is_none_or(|floor| floor.is_reached_by(&found)).then_some(found)
     }
 
-    /// Whether all nodes have answered, and none has the log up to the mark. It can never be continued then.
-    #[doc(hidden)]
+    /// Whether all nodes have answered, and may all lack durable entries. The log can never be continued then.
     pub fn is_hopeless(&self) -> bool {
-        let has_answered = |configuration: &Configuration| {
+        self.configuration.as_deref().is_some_and(|configuration| {
             configuration.members().all(|member| self.sealed.contains_key(&member.node))
-        };
-        self.configuration.as_deref().is_some_and(has_answered) && !self.sealed.values().any(|it| self.reaches_mark(it))
+                && self.found(configuration).is_none()
+        })
     }
 
     /// When to call [`on`](Self::on) with [`Input::Tick`] at the latest, ns.
@@ -228,12 +251,19 @@ impl Recovery {
             return self.copy(now, writer::Input::Received { from, reply }, out);
         }
         let Some(configuration) = self.configuration.clone().filter(|own| own.token() == reply.token) else { return };
-        let ReplyBody::Sealed(log) = reply.body else { return };
+        let log = match reply.body {
+            ReplyBody::Sealed(log) => {
+                self.with_gaps.remove(&from);
+                log
+            }
+            ReplyBody::SealedWithGap(log) => {
+                self.with_gaps.insert(from);
+                log
+            }
+            ReplyBody::Stored { .. } | ReplyBody::Refused | ReplyBody::Entries { .. } => return,
+        };
         self.sealed.insert(from, log);
-        if !configuration.is_read_quorum(|node| self.sealed.contains_key(&node)) {
-            return;
-        }
-        let Some(found) = longest(self.sealed.values()).filter(|log| self.reaches_mark(log)) else { return };
+        let Some(found) = self.found(&configuration) else { return };
         let stored = |node| {
             let log = self.sealed.get(&node)?;
             Some(log.history.agrees_until(&found.history, found.start, log.end))
@@ -274,7 +304,7 @@ impl Recovery {
             let (holders, others): (Vec<_>, Vec<NodeProgress>) =
                 answering.iter().partition(|node| node.stored >= Some(log.end));
             let can_do_without = |node| others.iter().any(|other| other.node == node && other.stored.is_some());
-            // They have been shunned in vain if the others do not reach the mark.
+            // They have been shunned in vain if the others do not reach the floor.
             if !self.has_shunned && writer.configuration().is_read_quorum(can_do_without) {
                 (self.shunned, self.has_shunned) = (holders.iter().map(|holder| holder.node).collect(), true);
                 self.copying_ends = now.saturating_add(self.retry_ns.saturating_mul(COPYING_PAUSES));

@@ -151,17 +151,23 @@ impl Repair {
 
     /// Seals all nodes, so that the copy cuts off no log that is newer. Returns the newest one.
     async fn seal(&mut self) -> Result<Extent, RepairError> {
-        let (mut sealed, mut again_at) = (BTreeMap::new(), 0);
+        let (mut sealed, mut witnesses, mut again_at) = (BTreeMap::new(), BTreeSet::new(), 0);
         while sealed.len() < self.needed.len() {
             if again_at <= self.connections.now() {
                 again_at = self.connections.now() + self.connections.retry_ns();
                 self.keep_others_away();
             }
             if let writer::Input::Received { from, reply } = self.next(Some(again_at)).await?
-                && let ReplyBody::Sealed(log) = reply.body
+                && let ReplyBody::Sealed(log) | ReplyBody::SealedWithGap(log) = &reply.body
             {
-                sealed.insert(from, log);
+                witnesses.extend(matches!(reply.body, ReplyBody::Sealed(_)).then_some(from));
+                sealed.insert(from, log.clone());
             }
+        }
+        // The new nodes would vouch for a log that may lack durable entries.
+        let is_old = |node| self.own.replicas.members().iter().any(|member| member.node == node);
+        if witnesses.into_iter().filter(|node| is_old(*node)).count() < self.own.replicas.read_quorum() {
+            return Err(RepairError::TooFew);
         }
         longest(sealed.values()).ok_or(RepairError::TooFew)
     }

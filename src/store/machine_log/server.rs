@@ -10,10 +10,11 @@ use super::message::{Reply, ReplyBody, Request, RequestBody, RequestError};
 use super::node::{Action, Input, Node, Peer, Record};
 use super::snapshots::server::SnapshotServer;
 use super::snapshots::{Qualifier, SnapshotRequest};
-use super::{Addresses, Batch, MESSAGE_BYTES, NodeId};
+use super::{Addresses, Batch, MESSAGE_BYTES, NodeId, Token};
 use crate::chain::storage::Version;
 use crate::clock::boot_clock_ns;
 use crate::link::{NodeConnection, Outgoing};
+use crate::marks::Marks;
 use crate::wire::{Caller, FrameError, put, read};
 use lockstep_os::maxima::maximum;
 use lockstep_transport::Stream;
@@ -85,6 +86,13 @@ pub enum ServeError {
 /// A part of the memory for messages. It is given back when this is dropped.
 type Memory = Option<OwnedSemaphorePermit>;
 
+/// The logs in which a node has not caught up since its disk went back, each with its [fence](Node::go_back).
+type Forgotten = Arc<Mutex<BTreeMap<u64, Token>>>;
+
+fn lock(forgotten: &Forgotten) -> MutexGuard<'_, BTreeMap<u64, Token>> {
+    forgotten.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 type SharedLog = Arc<Mutex<Result<ServedLog, Closed>>>;
 
 /// Why a log is not served.
@@ -131,6 +139,7 @@ pub struct Logs {
     connections: AtomicU64,
     memory: Arc<Semaphore>,
     opened_ns: u64,
+    forgotten: Forgotten,
 }
 
 impl Logs {
@@ -147,6 +156,7 @@ impl Logs {
             connections: AtomicU64::new(0),
             memory: Arc::new(Semaphore::new(MEMORY_BYTES)),
             opened_ns: boot_clock_ns(),
+            forgotten: Forgotten::default(),
         };
         // These may wait for a new copy, and nobody asks for a log whose machine has ended.
         for (log, _) in files::logs(directory)?.iter().filter(|(_, log)| copies::is_left(log).unwrap_or(false)) {
@@ -169,10 +179,27 @@ impl Logs {
         copies.filter(|(_, copy)| *copy > 0).map(|(log, copy)| (log, self.identity.of_copy(copy))).collect()
     }
 
-    /// The marks of the open logs. This never waits for the disk, so a log that does is left out.
-    pub(crate) fn marks(&self) -> BTreeMap<u64, Version> {
-        let mark = |thread: &LogThread| thread.log.try_lock().ok()?.as_ref().ok()?.node.mark();
-        self.numbers().open.iter().filter_map(|(log, thread)| Some((*log, mark(thread)?))).collect()
+    /// The marks of the open logs, and how far this node has them. This never waits for the disk, so a log that does is
+    /// left out.
+    pub(crate) fn marks_and_ends(&self) -> (Marks, Marks) {
+        let (mut marks, mut ends) = (Marks::new(), Marks::new());
+        for (number, thread) in &self.numbers().open {
+            let Ok(log) = thread.log.try_lock() else { continue };
+            let Ok(ServedLog { node, .. }) = &*log else { continue };
+            marks.extend(node.mark().map(|mark| (*number, mark)));
+            ends.insert(*number, Version { epoch: node.state().fence.epoch, number: node.state().log.end });
+        }
+        (marks, ends)
+    }
+
+    /// The disk has [gone back](Node::go_back) in these logs. Must be called before a connection is served.
+    pub(crate) fn set_forgotten(&self, fences: BTreeMap<u64, Token>) {
+        *lock(&self.forgotten) = fences;
+    }
+
+    /// Whether this is one of those logs, and the node has not caught up in it.
+    pub(crate) fn has_forgotten(&self, log: u64) -> bool {
+        lock(&self.forgotten).contains_key(&log)
     }
 
     /// Removes the copies of a log that the one with this identity has replaced.
@@ -290,7 +317,7 @@ impl Logs {
         let thread = LogThread { log: closed, runtime: runtime.handle().clone(), end, asked_ns, copy };
         let (directory, addresses) = (self.directory.join(format!("{log:016x}")), self.addresses.clone());
         let (shared, memory) = (thread.log.clone(), self.memory.clone());
-        let (identity, opened) = (self.identity, thread.copy.clone());
+        let (identity, opened, forgotten) = (self.identity, thread.copy.clone(), self.forgotten.clone());
         // It stays among the logs if it ends, so nobody opens these files again before the node is started again.
         let work = move || {
             let open = |is_left: &mut bool| {
@@ -303,7 +330,13 @@ impl Logs {
                 }
                 let files = LogFiles::open(&copies::directory(&directory, copy), maximum(SEGMENT_BYTES, 256 << 10))?;
                 opened.store(copy, Ordering::Relaxed);
-                Ok(ServedLog::new((identity.of_copy(copy), log), files, addresses.clone(), memory.clone()))
+                Ok(ServedLog::new(
+                    (identity.of_copy(copy), log),
+                    files,
+                    addresses.clone(),
+                    memory.clone(),
+                    forgotten.clone(),
+                ))
             };
             runtime.block_on(keep(log, &shared, open, ended));
         };
@@ -422,7 +455,7 @@ async fn talk(
             asked_ns.store(boot_clock_ns(), Ordering::Relaxed);
         }
     };
-    let accept = |log: &mut ServedLog| Ok((log.identity == node).then(|| log.connections.insert(peer, replies)));
+    let accept = |log: &mut ServedLog| Ok((log.identity == node).then(|| log.connect(peer, replies)));
     if with(log, accept).flatten().is_none() {
         // A log whose writer asks in vain still has one.
         note(&read(&mut reader).await?.0);
@@ -521,10 +554,17 @@ struct ServedLog {
     addresses: Addresses,
     /// Its receivers learn that the log was closed.
     is_served: watch::Sender<()>,
+    forgotten: Forgotten,
 }
 
 impl ServedLog {
-    fn new((identity, number): (NodeId, u64), files: LogFiles, addresses: Addresses, memory: Arc<Semaphore>) -> Self {
+    fn new(
+        (identity, number): (NodeId, u64),
+        files: LogFiles,
+        addresses: Addresses,
+        memory: Arc<Semaphore>,
+        forgotten: Forgotten,
+    ) -> Self {
         ServedLog {
             identity,
             number,
@@ -538,7 +578,16 @@ impl ServedLog {
             links: BTreeMap::new(),
             addresses,
             is_served: watch::Sender::default(),
+            forgotten,
         }
+    }
+
+    fn connect(&mut self, peer: Peer, replies: mpsc::Sender<(Reply, Memory)>) {
+        // The log may have been opened before the node knew this.
+        if let Some(fence) = lock(&self.forgotten).get(&self.number) {
+            self.node.go_back(*fence);
+        }
+        self.connections.insert(peer, replies);
     }
 
     /// Handles an event. What it writes is stable after the next [`flush`](Self::flush).
@@ -572,7 +621,11 @@ impl ServedLog {
         let mut next = Some(input);
         while let Some(input) = next.take() {
             let mut actions = Vec::new();
+            let had_gap = self.node.has_gap();
             self.node.on(input, &mut actions);
+            if had_gap && !self.node.has_gap() {
+                lock(&self.forgotten).remove(&self.number);
+            }
             let mut actions = actions.into_iter().peekable();
             while let Some(action) = actions.next() {
                 match action {

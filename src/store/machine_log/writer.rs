@@ -318,7 +318,11 @@ impl Writer {
                 // Others may get what they lack from this node.
                 self.send_to_all(now, out);
             }
-            ReplyBody::Stored { .. } | ReplyBody::Refused | ReplyBody::Sealed(_) | ReplyBody::Entries { .. } => {}
+            ReplyBody::Stored { .. }
+            | ReplyBody::Refused
+            | ReplyBody::Sealed(_)
+            | ReplyBody::SealedWithGap(_)
+            | ReplyBody::Entries { .. } => {}
         }
     }
 

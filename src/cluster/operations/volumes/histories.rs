@@ -72,11 +72,11 @@ impl fmt::Display for Dispute {
                 choose(head)
             ),
             Cause::Outdated { missing_changes, newer, has_other_nodes } => {
-                write!(
-                    f,
-                    "it waits, because the copy on {place} lacks {missing_changes} or more flushed changes. Was that \
-                     disk restored from an image? "
-                )?;
+                let lack = match missing_changes {
+                    0 => "may lack flushed changes".into(),
+                    _ => format!("lacks {missing_changes} or more flushed changes"),
+                };
+                write!(f, "it waits, because the copy on {place} {lack}. Was that disk restored from an image? ")?;
                 match newer {
                     Some(newer) => write!(f, "To go on from the newer copy of node {newer}: {}", choose(newer)),
                     None if !has_other_nodes => write!(f, "There is no other copy. To go on: {}", choose(node)),

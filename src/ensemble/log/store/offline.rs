@@ -2,9 +2,10 @@
 
 use redb::{Database, ReadableDatabase, ReadableTable, TableError};
 
-use super::{COMMITTED, FACTS, LOG, MEMBER, PURGED, START, StoreError, VOTE, database, fact, read_entry};
+use super::{COMMITTED, FACTS, LOG, MEMBER, POSITIONS, PURGED, START, StoreError, VOTE, database, fact, read_entry};
 use crate::log::entry::to_bincode;
 use crate::member::MemberId;
+use crate::raft::progress::Positions;
 use crate::raft::{Entry, LogId, Vote};
 
 /// Reads everything that a member would read, and passes the entries on in order. Returns the last purged entry.
@@ -19,6 +20,7 @@ pub(crate) fn read(db: &Database, mut take: impl FnMut(Entry)) -> Result<Option<
     fact::<u64>(&facts, START)?;
     fact::<Vote>(&facts, VOTE)?;
     fact::<LogId>(&facts, COMMITTED)?;
+    fact::<Positions>(&facts, POSITIONS)?;
     for item in reading.open_table(LOG).map_err(database)?.iter().map_err(database)? {
         take(read_entry(item.map_err(database)?.1.value())?);
     }

@@ -1,5 +1,6 @@
-//! Restores a member from an earlier image of its disk. While the majority is intact, it catches up. If it forms one
-//! with a member that has missed the last changes, the third member keeps those changes, and stops.
+//! Restores a member from an earlier image of its disk. While the majority is intact, it catches up. It forms none with
+//! a member that has missed the last changes. If that one has been away since the image and cannot know, the third member
+//! keeps those changes, and stops.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -25,6 +26,8 @@ enum Bug {
     CountsStarts,
     /// A member forgets at a restart which entries were committed.
     ForgetsCommitted,
+    /// A member forgets at a restart how far the others were.
+    ForgetsPositions,
 }
 
 /// The promise that a schedule has broken.
@@ -161,6 +164,62 @@ fn beside_an_intact_majority(seed: u64, bug: Bug) -> Outcome {
     ensemble.ends_well()
 }
 
+/// Changes the tree so that every member that runs stores how far all are now.
+fn spread_positions(ensemble: &mut Ensemble, through: u32) -> Outcome {
+    ensemble.create(through)?;
+    ensemble.pause(1200);
+    ensemble.create(through)?;
+    ensemble.pause(100);
+    Ok(())
+}
+
+fn beside_a_lagging_member(seed: u64, bug: Bug) -> Outcome {
+    let mut ensemble = Ensemble::new(seed, bug);
+    ensemble.create(1)?;
+    let [old, current, behind] = roles(&ensemble, seed);
+    let image = ensemble.disk(old).image();
+    spread_positions(&mut ensemble, old)?;
+    ensemble.crash(&[behind]);
+    ensemble.create(old)?;
+    ensemble.crash(&[old, current]);
+
+    // Without the image, these two are a majority.
+    if seed % 4 < 2 {
+        ensemble.start(&[old, behind]);
+        ensemble.create(behind)?;
+        ensemble.start(&[current]);
+        return ensemble.ends_well();
+    }
+    ensemble.disk(old).restore(&image);
+    if bug == Bug::ForgetsPositions {
+        ensemble.disk(behind).remove_fact("positions");
+    }
+    ensemble.start(&[old, behind]);
+    ensemble.pause(2000);
+    if [old, behind].iter().any(|id| ensemble.running.lock().unwrap()[id].leads().is_some()) {
+        return Err("the old member is part of a majority");
+    }
+    ensemble.start(&[current]);
+    spread_positions(&mut ensemble, old)?;
+    // It counts again.
+    ensemble.crash(&[current]);
+    ensemble.create(old)?;
+    ensemble.start(&[current]);
+    ensemble.ends_well()
+}
+
+/// The images of a whole cluster are never of one moment.
+fn with_most_members(seed: u64) -> Outcome {
+    let mut ensemble = Ensemble::new(seed, Bug::Nothing);
+    ensemble.create(1)?;
+    let images = [1, 2].map(|id| ensemble.disk(id).image());
+    spread_positions(&mut ensemble, 3)?;
+    ensemble.crash(&[1, 2, 3]);
+    (1..).zip(&images).for_each(|(id, image)| ensemble.disk(id).restore(image));
+    ensemble.start(&[1, 2, 3]);
+    ensemble.ends_well()
+}
+
 fn in_the_worst_order(seed: u64, bug: Bug) -> Outcome {
     let mut ensemble = Ensemble::new(seed, bug);
     ensemble.create(1)?;
@@ -204,6 +263,21 @@ fn an_old_member_catches_up_with_an_intact_majority() {
         assert_eq!(beside_an_intact_majority(seed, Bug::Nothing), Ok(()), "seed {seed}");
     }
     assert_eq!(beside_an_intact_majority(1, Bug::CountsStarts), Err("a member serves nobody"));
+}
+
+#[test]
+fn an_old_member_forms_no_majority_with_one_that_lags() {
+    for seed in seeds!(4) {
+        assert_eq!(beside_a_lagging_member(seed, Bug::Nothing), Ok(()), "seed {seed}");
+    }
+    assert_eq!(beside_a_lagging_member(2, Bug::ForgetsPositions), Err("the old member is part of a majority"));
+}
+
+#[test]
+fn old_members_count_when_all_are_there() {
+    for seed in seeds!(2) {
+        assert_eq!(with_most_members(seed), Ok(()), "seed {seed}");
+    }
 }
 
 #[test]

@@ -4,6 +4,8 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use lockstep_store::catalogue::Writer;
+use lockstep_store::machine_log::client::Progress;
+use tokio::sync::watch;
 
 use super::{Volume, lock};
 use crate::disk::fence::{Fencing, Right};
@@ -22,6 +24,12 @@ pub struct Other {
 pub struct Several {
     pub first: Arc<Volume>,
     pub others: Vec<Other>,
+}
+
+impl Several {
+    fn all(&self) -> impl Iterator<Item = &Arc<Volume>> {
+        std::iter::once(&self.first).chain(self.others.iter().map(|other| &other.volume))
+    }
 }
 
 impl Right for Vec<Arc<dyn Right>> {
@@ -59,5 +67,13 @@ impl Fencing for Several {
 
     fn begin_restore(&self) -> Option<Writer> {
         self.first.begin_restore().or_else(|| self.others.iter().find_map(|other| other.volume.begin_restore()))
+    }
+
+    fn volumes(&self) -> Vec<u64> {
+        self.all().map(|volume| volume.number).collect()
+    }
+
+    fn follow_log(&self, log: u64, progress: &watch::Receiver<Progress>) {
+        self.all().for_each(|volume| volume.follow_log(log, progress));
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use lockstep_replication::output_gate::{Gated, OutputGate, Protection};
 use lockstep_store::catalogue::Writer;
+use lockstep_store::machine_log::client::MachineLog;
 
 use super::DiskPort;
 use crate::disk::DiskError;
@@ -45,6 +46,17 @@ impl DiskPort {
             let last = self.shared.state().metadata.as_ref()?.vm.clone();
             (!last.is_empty() && last != self.vm).then_some(Writer::Vm(last))
         })
+    }
+
+    /// The numbers of the volumes that make up the disk.
+    pub fn volumes(&self) -> Vec<u64> {
+        self.shared.fences.as_ref().map_or_else(Vec::new, |fences| fences.volumes())
+    }
+
+    /// This host writes the machine log. The volumes note with each change how much of it is durable, so that no
+    /// restore gives the guest older memory than its disk.
+    pub fn follow_log(&self, log: &MachineLog) {
+        self.shared.fences.iter().for_each(|fences| fences.follow_log(log.access().log, &log.progress()));
     }
 
     /// Changes the metadata file in memory and durably beside the image. Changes are made one at a time. The state is

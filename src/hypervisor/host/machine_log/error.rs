@@ -47,6 +47,9 @@ pub enum MachineLogError {
         /// The end of the log that this host has executed.
         entries: u64,
     },
+    /// A volume does not say on which entries its contents depend.
+    #[error("a volume of the machine cannot be read")]
+    Volume(#[source] std::io::Error),
     /// The file of a snapshot cannot be written or read here.
     #[error("the file of a snapshot")]
     File(#[from] LogError),
@@ -70,6 +73,7 @@ impl MachineLogError {
             | MachineLogError::Gone(_)
             | MachineLogError::Entries(_)
             | MachineLogError::Gap { .. }
+            | MachineLogError::Volume(_)
             | MachineLogError::File(_)
             | MachineLogError::Temporary(_) => false,
         }

@@ -7,6 +7,7 @@
 mod cut;
 pub(super) mod earlier;
 mod error;
+mod floor;
 mod growth;
 mod pace;
 mod recent;
@@ -26,7 +27,6 @@ use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_os::task;
 use lockstep_replication::ReleaseOn;
 use lockstep_store::catalogue::Known;
-use lockstep_store::chain::storage::Version;
 use lockstep_store::machine_log::client::{Fenced, LogAccess, LogState, MachineLog, Progress};
 use lockstep_store::machine_log::configuration::Replicas;
 use lockstep_store::machine_log::relay::Relay;
@@ -39,6 +39,7 @@ use tokio::sync::{OnceCell, mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::disk::port::DiskPort;
 use crate::status::{LogNodePart, LogNodeStatus, LogStatus};
 
 pub use error::MachineLogError;
@@ -98,6 +99,7 @@ pub struct HostLog {
     vm: String,
     release_on: ReleaseOn,
     catalogue: Arc<Catalogue>,
+    disk: Option<Arc<DiskPort>>,
     log: Option<MachineLog>,
     progress: Option<watch::Receiver<Progress>>,
     /// The progress that the driver was last told. The writer's task may be further.
@@ -123,6 +125,8 @@ enum Recovery {
     /// The end of its log is not known yet.
     #[default]
     Sealing,
+    /// Its volumes have not said yet how much of the log they depend on.
+    AskingVolumes,
     /// Its snapshot is on its way.
     Fetching { bytes: u64 },
     /// The entries from `first` to below `end` are replayed.
@@ -131,7 +135,7 @@ enum Recovery {
 
 impl HostLog {
     /// The log of the machine `vm`. The arbiter says which nodes keep it.
-    pub fn new(vm: &str, release_on: ReleaseOn, arbiter: ArbiterUri) -> Self {
+    pub fn new(vm: &str, release_on: ReleaseOn, arbiter: ArbiterUri, disk: Option<Arc<DiskPort>>) -> Self {
         let catalogue = Arc::new(Catalogue { arbiter, known: OnceCell::new() });
         let mut tasks = JoinSet::new();
         let follows = catalogue.clone();
@@ -145,6 +149,7 @@ impl HostLog {
             vm: vm.into(),
             release_on,
             catalogue,
+            disk,
             log,
             progress,
             reported,
@@ -211,8 +216,9 @@ impl HostLog {
     pub fn recover(&mut self, generation: u64, entries: Option<u64>) {
         (self.recovery, self.recovering_since) = (watch::Sender::default(), Some(Instant::now()));
         let (recovery, cut) = (self.recovery.clone(), self.cut.clone());
-        // Any other host has the entries of all outputs itself, and its takeover need not wait for the mark.
+        // Any other host has the entries of all outputs itself, and its takeover needs no floor.
         let needs_nodes = entries.is_none() || self.release_on == ReleaseOn::Quorum;
+        let volumes = self.disk.as_ref().map_or_else(Vec::new, |disk| disk.volumes());
         self.start(move |catalogue, vm, steps| async move {
             let (catalogue, vm) = (&catalogue, &vm);
             let access = persist(move || async move {
@@ -222,15 +228,18 @@ impl HostLog {
                 access.ok_or_else(|| MachineLogError::None(vm.clone()))
             });
             let access = access.await?;
-            let mark = match needs_nodes {
-                true => persist(|| async { Ok(catalogue.get().await?.mark(access.log).await?) }).await?,
-                false => Version::ZERO,
+            let recovered = if needs_nodes {
+                recovery.send_replace(Recovery::AskingVolumes);
+                let floor = floor::find(catalogue, access.log, &volumes, entries).await?;
+                recovery.send_replace(Recovery::Sealing);
+                access.recover_up_to(generation, floor).await
+            } else {
+                access.recover(generation).await.map(Some)
             };
-            let mark = if entries >= Some(mark.number) { Version::ZERO } else { mark };
-            let log = match access.recover_up_to(generation, mark).await {
+            let log = match recovered {
                 Ok(Some(log)) => log,
                 Ok(None) => {
-                    tracing::error!("the log of `{vm}` has lost durable entries: its nodes' disks are older ones");
+                    tracing::error!("the log of `{vm}` may have lost durable entries: its nodes' disks are older ones");
                     persist(|| catalogue.note_end(vm, generation)).await?;
                     return Err(MachineLogError::None(vm.clone()));
                 }
@@ -272,6 +281,7 @@ impl HostLog {
     /// received as a backup. Returns the number of the next entry.
     pub fn write(&mut self, log: MachineLog) -> u64 {
         (self.steps, self.relay) = (None, Relay::default());
+        self.disk.iter().for_each(|disk| disk.follow_log(&log));
         self.reported = *log.progress().borrow();
         (self.progress, self.state) = (Some(log.progress()), Some(log.state()));
         self.keep(log.upkeep());
@@ -367,6 +377,7 @@ impl HostLog {
     /// What a host that takes the machine over waits for, when it has executed the entries below this number.
     pub(super) fn recovery_waits_for(&self, executed: u64) -> Option<String> {
         match *self.recovery.borrow() {
+            Recovery::AskingVolumes => Some("the storage nodes that keep its volumes".into()),
             Recovery::Fetching { bytes } => Some(format!("its snapshot of {} MiB", bytes.div_ceil(1 << 20))),
             Recovery::Replaying { first, end } if executed.max(first) < end => {
                 let per_cent = 100 * executed.saturating_sub(first) / (end - first);
@@ -559,7 +570,7 @@ mod tests {
     #[tokio::test]
     async fn entries_that_nobody_waits_for_are_sent_even_if_no_others_follow() {
         for (bytes, pause) in [(1, IDLE_SEND_PAUSE), (IDLE_BYTES, SEND_PAUSE)] {
-            let mut log = HostLog::new("vm", ReleaseOn::Quorum, "/register".parse().unwrap());
+            let mut log = HostLog::new("vm", ReleaseOn::Quorum, "/register".parse().unwrap(), None);
             log.append(Batch { first: 0, count: 1, bytes: vec![0; bytes].into() }, false);
             log.sent_at = Instant::now();
             log.send_if_due();
@@ -572,7 +583,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_restore_says_how_far_it_is() {
-        let log = HostLog::new("vm", ReleaseOn::Quorum, "/register".parse().unwrap());
+        let log = HostLog::new("vm", ReleaseOn::Quorum, "/register".parse().unwrap(), None);
         log.recovery.send_replace(Recovery::Fetching { bytes: 5 << 20 });
         assert_eq!(log.recovery_waits_for(0).unwrap(), "its snapshot of 5 MiB");
         log.recovery.send_replace(Recovery::Replaying { first: 100, end: 300 });
@@ -583,7 +594,7 @@ mod tests {
 
     #[tokio::test]
     async fn entries_count_as_durable_only_with_the_news_that_releases_their_outputs() {
-        let mut log = HostLog::new("vm", ReleaseOn::Quorum, "/register".parse().unwrap());
+        let mut log = HostLog::new("vm", ReleaseOn::Quorum, "/register".parse().unwrap(), None);
         let (writer, progress) = watch::channel(Progress::default());
         log.progress = Some(progress);
         writer.send_modify(|progress| progress.durable = Some(7));

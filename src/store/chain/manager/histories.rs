@@ -36,6 +36,8 @@ pub(super) struct Histories {
     told: BTreeMap<NodeId, Told>,
     pub mark: Version,
     pub choice: Choice,
+    /// When this manager's node left the chain because its disk had gone back, ns. `None` once it is a member again.
+    pub gone_back_at: Option<u64>,
 }
 
 impl Histories {

@@ -3,7 +3,7 @@
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{Action, Node};
-use crate::chain::lineage::{self, Lineage, Note};
+use crate::chain::lineage::{self, Lineage, LogMark, Note};
 use crate::chain::storage::Version;
 
 /// What a node needs to write notes.
@@ -21,6 +21,8 @@ pub(super) struct Notes {
     sync_at: Option<u64>,
     /// The volume has started from this disk, and has had no record since.
     pub owes_branch: bool,
+    /// See [`Node::set_log_mark`].
+    log_mark: Option<LogMark>,
 }
 
 impl Notes {
@@ -62,6 +64,25 @@ impl Node {
     #[doc(hidden)]
     pub fn confirmed(&self) -> Version {
         self.notes.as_ref().map_or(Version::ZERO, |notes| notes.confirmed)
+    }
+
+    /// Says on which part of a machine log the change of the next request depends.
+    pub fn set_log_mark(&mut self, mark: Option<LogMark>) {
+        self.notes.iter_mut().for_each(|notes| notes.log_mark = mark);
+    }
+
+    /// The part of a machine log on which this node's copy depends.
+    pub fn log_mark(&self) -> Option<LogMark> {
+        LogMark::newest(&self.clients)
+    }
+
+    /// Notes the mark of the change that follows. That change's flush covers the note.
+    pub(super) fn write_log_mark(&mut self, now: u64, out: &mut Vec<Action>) {
+        let mark = self.notes.as_mut().and_then(|notes| notes.log_mark.take());
+        if let Some(mark) = mark.filter(|mark| !mark.is_noted(&self.clients)) {
+            let note = Note::Log(mark).record(self.passing.last, self.config.epoch, self.clients.generation);
+            self.append(now, note, out);
+        }
     }
 
     fn write_note(&mut self, now: u64, note: Note, out: &mut Vec<Action>) {

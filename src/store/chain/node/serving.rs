@@ -153,6 +153,7 @@ impl Node {
                     if self.passing.last == Version::ZERO {
                         self.begin_branch(now, out);
                     }
+                    self.write_log_mark(now, out);
                     let version = Version { epoch, number: self.passing.last.number + 1 };
                     self.notes.iter_mut().for_each(|notes| notes.changed = version);
                     self.append(now, Record { version, client, request: id, generation, change }, out);

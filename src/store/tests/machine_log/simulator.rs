@@ -8,6 +8,7 @@
 //!
 //! `LOCKSTEP_SEED=N` runs one schedule and prints it. `LOCKSTEP_SEEDS=N` sets the number of schedules.
 
+use crate::simulated::images::Evidence;
 use crate::simulated::sick_nodes::{SICKNESSES, Sickness};
 use crate::simulated::world::World;
 use crate::simulated::{Broken, InjectedBug};
@@ -72,20 +73,44 @@ fn hundreds_of_schedules_lose_nothing() {
 }
 
 #[test]
-fn an_old_disk_and_nodes_that_are_behind_lose_nothing_before_the_mark() {
+fn an_old_disk_and_nodes_that_are_behind_lose_nothing() {
+    for (evidence, bug) in [
+        (Evidence::NodeMark, InjectedBug::CountOldDisk),
+        (Evidence::LogMark, InjectedBug::IgnoreFloor),
+        (Evidence::Volume, InjectedBug::IgnoreFloor),
+    ] {
+        let run = |seed, plant| {
+            let mut world = World::with_old_disk(seed, evidence, plant, seeds::is_repetition());
+            world.run();
+            world
+        };
+        let (seeds, mut lacking) = (seeds!(40), 0);
+        for seed in seeds {
+            let world = run(seed, InjectedBug::Nothing);
+            assert!(world.broken.is_empty(), "seed {seed}, {evidence:?}: {:?}", world.broken);
+            let lacks = world.facts.contains_key("a read quorum lacks released entries");
+            lacking += u64::from(seeds.is_fixed(seed) && lacks);
+        }
+        assert!(!seeds.has_statistics() || lacking >= seeds.count() / 2, "{evidence:?}: only {lacking} quorums lacked");
+        assert!((0..40).any(|seed| run(seed, bug).broken.contains_key(&Broken::Lost)), "{evidence:?}: {bug:?}");
+    }
+}
+
+#[test]
+fn disks_that_go_back_among_other_faults_lose_nothing_and_catch_up() {
     let run = |seed, plant| {
-        let mut world = World::with_old_disk(seed, plant, seeds::is_repetition());
+        let mut world = World::with_old_disks_among_faults(seed, plant, seeds::is_repetition());
         world.run();
         world
     };
-    let (seeds, mut behind) = (seeds!(40), 0);
-    for seed in seeds {
+    for seed in seeds!(100) {
         let world = run(seed, InjectedBug::Nothing);
         assert!(world.broken.is_empty(), "seed {seed}: {:?}", world.broken);
-        behind += u64::from(seeds.is_fixed(seed) && world.facts.contains_key("a disk goes back behind the mark"));
+        let mut members = world.configuration.members().filter_map(|member| world.machines.get(&member.node));
+        assert!(members.all(|it| !it.is_up || !it.node.has_gap()), "seed {seed}: a node never catches up");
     }
-    assert!(!seeds.has_statistics() || behind >= seeds.count() / 2, "only {behind} disks were behind the mark");
-    assert!((0..40).any(|seed| run(seed, InjectedBug::IgnoreMark).broken.contains_key(&Broken::Lost)));
+    let found = (0..5000).find(|seed| run(*seed, InjectedBug::CountOldDisk).broken.contains_key(&Broken::Lost));
+    println!("CountOldDisk: seed {}", found.expect("no schedule finds it"));
 }
 
 #[test]

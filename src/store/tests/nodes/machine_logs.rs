@@ -18,6 +18,7 @@ use lockstep_store::machine_log::archive::{Archive, ArchiveError};
 use lockstep_store::machine_log::catalogue::CreateError;
 use lockstep_store::machine_log::client::{ConfigurationRegister, LogAccess, LogState, MachineLog, RegisterError};
 use lockstep_store::machine_log::configuration::Configuration;
+use lockstep_store::machine_log::recovery::Floor;
 use lockstep_store::machine_log::repair::{RepairError, lost_nodes};
 use lockstep_store::machine_log::snapshots::{
     Refusal, Series, SnapshotError, SnapshotFile, SnapshotRecord, SnapshotRequest,
@@ -30,7 +31,7 @@ use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 
 use super::failing_disk::FailingDisk;
-use super::store::{Node, Store, until};
+use super::store::{Node, Store, node_mark, until};
 
 /// The directory of logs on a node.
 const LOGS: &str = "logs";
@@ -220,7 +221,7 @@ fn a_host_finds_the_log_of_its_machine_and_may_begin_a_new_one() {
     });
     let has_one = |node: &Node| {
         let logs = fs::read_dir(node.data.path().join(LOGS)).unwrap().map(|file| file.unwrap().file_name());
-        logs.filter(|name| *name != "identity").count() <= 1
+        logs.filter(|name| u64::from_str_radix(&name.to_string_lossy(), 16).is_ok()).count() <= 1
     };
     machine.until("the old log is deleted", || machine.store.nodes.iter().all(has_one));
     let error = machine.runtime.block_on(machine.access.snapshots()).unwrap_err();
@@ -634,7 +635,57 @@ fn the_nodes_write_the_mark_of_a_log_and_no_recovery_ends_before_it() {
         runtime.block_on(progress.wait_for(|progress| progress.durable == Some(end))).unwrap();
         mark() > Version::ZERO
     });
-    let beyond = Version { number: log.next() + 1, ..mark() };
-    assert!(runtime.block_on(access.recover_up_to(2, beyond)).unwrap().is_none());
-    assert_eq!(runtime.block_on(access.recover_up_to(3, mark())).unwrap().unwrap().next(), log.next());
+    let (end, floor) = (log.next(), |mark, entries| Floor { mark, entries });
+    let beyond = Version { number: end + 1, ..mark() };
+    assert!(runtime.block_on(access.recover_up_to(2, floor(beyond, 0))).unwrap().is_none());
+    assert!(runtime.block_on(access.recover_up_to(3, floor(mark(), end + 1))).unwrap().is_none());
+    assert_eq!(runtime.block_on(access.recover_up_to(4, floor(mark(), end))).unwrap().unwrap().next(), end);
+}
+
+#[test]
+fn a_node_whose_disk_has_gone_back_counts_for_no_read_quorum_until_it_has_caught_up() {
+    let mut machine = Machine::start();
+    let mut log = machine.runtime.block_on(machine.access.recover(1)).unwrap();
+    machine.append(&mut log);
+    let restart = |machine: &mut Machine| {
+        let mark = |machine: &Machine| machine.runtime.block_on(node_mark(&machine.known, 2));
+        let before = mark(machine);
+        machine.restart(1);
+        machine.until("its mark has risen", || mark(machine) > before);
+    };
+    machine.until("it has a mark", || machine.runtime.block_on(node_mark(&machine.known, 2)) > Version::ZERO);
+    machine.store.nodes[1].kill();
+    let image = machine.store.nodes[1].image();
+    restart(&mut machine);
+    machine.store.nodes[2].kill();
+    machine.append(&mut log);
+    drop(log);
+    machine.store.nodes[..2].iter_mut().for_each(Node::kill);
+    machine.store.nodes[1].data = image;
+    // The second start finds a counter that fits its mark.
+    restart(&mut machine);
+    machine.store.nodes[1].kill();
+    restart(&mut machine);
+    machine.restart(2);
+
+    let recover = |machine: &Machine, generation| {
+        let access = machine.access.clone();
+        machine.runtime.spawn(async move { access.recover_up_to(generation, Floor::default()).await.unwrap().unwrap() })
+    };
+    let mut recovery = recover(&machine, 2);
+    assert!(machine.runtime.block_on(async { timeout(Duration::from_secs(2), &mut recovery).await }).is_err());
+    machine.restart(0);
+    let mut log = machine.runtime.block_on(recovery).unwrap();
+    assert_eq!(log.next(), 4);
+
+    let progress = machine.store.nodes[1].data.path().join(LOGS).join("progress.json");
+    machine.until("it has caught up", || {
+        machine.append(&mut log);
+        !fs::read_to_string(&progress).unwrap().contains("forgotten")
+    });
+    let end = log.next();
+    drop(log);
+    machine.store.nodes[..2].iter_mut().for_each(Node::kill);
+    machine.restart(1);
+    assert_eq!(machine.runtime.block_on(recover(&machine, 3)).unwrap().next(), end, "two of three are enough again");
 }

@@ -1,10 +1,9 @@
 //! Tests nodes with real disks of which one is restored from an earlier image.
 
-use std::process::Command;
 use std::time::Duration;
 
 use lockstep_store::catalogue::Known;
-use lockstep_store::chain::lineage::{Choice, Doubt, Lineage};
+use lockstep_store::chain::lineage::{Choice, Doubt, Lineage, LogMark};
 use lockstep_store::chain::storage::Version;
 use lockstep_store::client::ChainVolume;
 use lockstep_store::link;
@@ -15,7 +14,7 @@ use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 
 use super::damage::with_volume;
-use super::store::{Store, until};
+use super::store::{Store, node_mark, until};
 use super::volumes::complete;
 
 const PAUSE: Duration = Duration::from_millis(100);
@@ -50,10 +49,9 @@ async fn copy_on(known: &Known, node: u64, is_so: impl Fn(&CopyState) -> bool) -
 
 /// Takes an image of node 2, and waits until it is in the chain again.
 fn take_image(runtime: &Runtime, store: &mut Store, known: &Known) -> TempDir {
-    let (image, before) = (TempDir::new().unwrap(), known.newest().catalogue.volumes["v"].chain.member(2));
+    let before = known.newest().catalogue.volumes["v"].chain.member(2);
     store.nodes[1].kill();
-    let mut copy = Command::new("cp");
-    assert!(copy.arg("-aT").args([store.nodes[1].data.path(), image.path()]).status().unwrap().success());
+    let image = store.nodes[1].image();
     store.nodes[1].start(store.arbiter.clone());
     runtime.block_on(until(known, "node 2 is back", |catalogue| {
         complete(catalogue) == 2 && catalogue.volumes["v"].chain.member(2) != before
@@ -61,9 +59,12 @@ fn take_image(runtime: &Runtime, store: &mut Store, known: &Known) -> TempDir {
     image
 }
 
-/// Both nodes die, and node 2 starts with the image.
-fn restore(store: &mut Store, image: TempDir) {
+/// Both nodes die, and node 2 starts with the image. The arbiter may have lost its marks too.
+fn restore(store: &mut Store, image: TempDir, keeps_marks: bool) {
     store.nodes[..2].iter_mut().for_each(|node| node.kill());
+    if !keeps_marks {
+        store.arbiter.forget_marks();
+    }
     store.nodes[1].data = image;
     store.nodes[1].start(store.arbiter.clone());
 }
@@ -80,10 +81,52 @@ fn a_volume_does_not_start_from_a_copy_that_is_older_than_its_mark() {
             sleep(PAUSE).await;
         }
     });
-    restore(&mut store, image);
-    runtime.block_on(copy_on(&known, 2, |copy| matches!(copy.doubt, Some(Doubt::Outdated(_)))));
+    restore(&mut store, image, true);
+    runtime.block_on(copy_on(&known, 2, |copy| matches!(copy.doubt, Some(Doubt::Outdated(1..)))));
     store.nodes[0].start(store.arbiter.clone());
     assert_eq!(runtime.block_on(read(&known)), 8);
+}
+
+#[test]
+fn a_volume_does_not_start_from_a_disk_that_has_gone_back_although_it_reaches_the_mark() {
+    let runtime = Runtime::new().unwrap();
+    let (mut store, known) = with_volume(&runtime, &[1, 2]);
+    let image = take_image(&runtime, &mut store, &known);
+    runtime.block_on(async {
+        while node_mark(&known, 2).await.number < 2 {
+            sleep(PAUSE).await;
+        }
+        write(&known, 8).await;
+    });
+    restore(&mut store, image, true);
+    let waits = || runtime.block_on(copy_on(&known, 2, |copy| matches!(copy.doubt, Some(Doubt::Outdated(_)))));
+    waits();
+    // Its new mark hides the image from the next start.
+    store.nodes[1].kill();
+    store.nodes[1].start(store.arbiter.clone());
+    waits();
+    store.nodes[0].start(store.arbiter.clone());
+    assert_eq!(runtime.block_on(read(&known)), 8);
+    runtime.block_on(until(&known, "node 2 has caught up", |catalogue| complete(catalogue) == 2));
+}
+
+#[test]
+fn each_copy_of_a_volume_keeps_the_mark_of_the_log_on_which_it_depends() {
+    let runtime = Runtime::new().unwrap();
+    let (mut store, known) = with_volume(&runtime, &[1, 2]);
+    let open = || ChainVolume::open(known.clone(), number(&known), None);
+    runtime.block_on(async {
+        let volume = open().await.unwrap();
+        assert_eq!(volume.log_mark().await.unwrap(), None);
+        for (log, entries) in [(5, 900), (6, 30), (6, 40)] {
+            volume.set_log_mark(LogMark::new(log, entries));
+            volume.write(0, vec![8; 4096].into(), true).await.unwrap();
+        }
+    });
+    store.nodes[..2].iter_mut().for_each(|node| node.kill());
+    store.nodes[1].start(store.arbiter.clone());
+    let mark = runtime.block_on(async { open().await.unwrap().log_mark().await }).unwrap().unwrap();
+    assert_eq!([5, 6].map(|log| mark.entries_of(log)), [0, 40]);
 }
 
 #[test]
@@ -96,8 +139,7 @@ fn a_copy_with_flushed_writes_that_the_chain_lacks_is_kept_and_can_be_chosen() {
         // The note of that flush is written within two seconds.
         sleep(Duration::from_secs(3)).await;
     });
-    restore(&mut store, image);
-    store.arbiter.forget_marks();
+    restore(&mut store, image, false);
     assert_eq!(runtime.block_on(read(&known)), 7);
     runtime.block_on(write(&known, 9));
 

@@ -1,10 +1,12 @@
 //! A store of three nodes in this process, with real disks and connections.
 
 use std::path::PathBuf;
+use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lockstep_store::catalogue::{Catalogue, Known, Register, RegisterError};
+use lockstep_store::chain::storage::Version;
 use lockstep_store::daemon::{DaemonError, Plan, run};
 use lockstep_transport::{Listener, Service};
 use tempfile::TempDir;
@@ -64,6 +66,13 @@ impl Node {
         self.runtime = Some(runtime);
     }
 
+    /// Copies the files of a node that does not run.
+    pub fn image(&self) -> TempDir {
+        let image = TempDir::new().unwrap();
+        assert!(Command::new("cp").arg("-aT").args([self.data.path(), image.path()]).status().unwrap().success());
+        image
+    }
+
     /// Ends it as a crash would, except that its files keep what was written.
     pub fn kill(&mut self) {
         self.runtime.take().unwrap().shutdown_timeout(Duration::from_secs(10));
@@ -114,6 +123,11 @@ impl Store {
         tokio::spawn(known.clone().follow(Duration::from_millis(100)));
         known
     }
+}
+
+/// The mark of a node: the progress of its disk.
+pub async fn node_mark(known: &Known, node: u64) -> Version {
+    known.mark(known.newest().catalogue.nodes[&node].log_node.0).await.unwrap()
 }
 
 /// Waits until the catalogue is as wanted.

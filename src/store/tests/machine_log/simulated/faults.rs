@@ -95,7 +95,11 @@ impl World {
             let kept = machine.disk.cached_from.take().unwrap_or(kept);
             let plant = self.plant;
             let machine = self.machines.get_mut(&node).unwrap();
+            let has_gap = machine.node.has_gap();
             machine.node = Node::new(machine.disk.fail(kept, plant));
+            if has_gap {
+                machine.node.go_back(self.configuration.token());
+            }
             machine.before = kept;
             machine.is_flushing = false;
             self.log(|| format!("{node:?} fails for {} ms, and loses {} records", length / MS, written - kept));
@@ -176,9 +180,12 @@ impl World {
         self.after(delay, Event::Loss(node));
     }
 
-    /// A node is lost for good, unless another one needs it to repair an entry or to get a new copy.
+    /// A node is lost for good, unless another one needs it to repair an entry, to get a new copy, or to make up
+    /// for its old disk.
     pub fn lose(&mut self, node: NodeId) {
-        if self.is_intact() {
+        let floor = self.floor.mark.number.max(self.floor.entries);
+        let is_dispensable = self.machines.iter().any(|(other, it)| *other != node && it.node.state().log.end >= floor);
+        if self.is_intact() && is_dispensable {
             self.fact("a node is lost for good");
             self.fail(node, END);
         }

@@ -27,7 +27,8 @@ impl World {
 
     /// Whether the log can bear a fault that only the other nodes can mend.
     pub fn is_intact(&self) -> bool {
-        !self.has_left_copy() && self.machines.values().all(|machine| machine.disk.damaged().is_none())
+        !self.has_left_copy()
+            && self.machines.values().all(|machine| machine.disk.damaged().is_none() && !machine.node.has_gap())
     }
 
     /// The copy that the disk of this node serves.

@@ -64,8 +64,10 @@ pub enum InjectedBug {
     KeepIdentity,
     /// After a failed flush, a node flushes again, which succeeds without writing anything.
     FlushAgain,
-    /// A recovery is content with a read quorum, whatever the arbiter's mark says.
-    IgnoreMark,
+    /// A recovery is content with a read quorum, whatever the arbiter's mark and the volumes say.
+    IgnoreFloor,
+    /// A node whose disk has gone back passes for one that lags.
+    CountOldDisk,
     /// A host releases only what all nodes have.
     WaitForAll,
 }

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use lockstep_kernels::random::{Random, mix};
-use lockstep_store::chain::storage::Version;
 use lockstep_store::machine_log::configuration::{Configuration, Member, Replicas};
 use lockstep_store::machine_log::history::Generations;
 use lockstep_store::machine_log::message::{Reply, ReplyBody, Request, RequestBody};
@@ -77,8 +76,8 @@ pub struct World {
     /// By generation.
     pub hosts: BTreeMap<u64, Host>,
     pub configuration: Arc<Configuration>,
-    /// The arbiter's mark of the log.
-    pub mark: Version,
+    /// What the arbiter and the volumes know of the log.
+    pub floor: recovery::Floor,
     /// Whether a takeover may bring more faults.
     pub has_rivals: bool,
     /// Between a host and a node, or two nodes, nothing arrives before this time.
@@ -134,7 +133,7 @@ impl World {
             identities: 0,
             hosts: BTreeMap::new(),
             configuration: Arc::new(configuration),
-            mark: Version::ZERO,
+            floor: recovery::Floor::default(),
             has_rivals: true,
             cuts: BTreeMap::new(),
             loss: if random.one_in(2) { u64::MAX } else { random.range(5, 60) },

@@ -19,9 +19,9 @@ impl World {
         self.log(|| format!("a host wins generation {generation}"));
         if self.has_rivals {
             // Without an old disk, the newest mark keeps no recovery waiting.
-            self.mark = self.machines.values().filter_map(|it| it.node.mark()).fold(self.mark, Ord::max);
+            self.raise_mark();
         }
-        let recovery = Recovery::new(generation, RETRY).up_to(self.mark);
+        let recovery = Recovery::new(generation, RETRY).up_to(self.floor);
         let host = Host {
             role: Role::Recovering(recovery),
             paused_until: 0,
