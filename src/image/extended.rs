@@ -10,6 +10,9 @@ use rustix::io::Errno;
 /// Extended attributes, by their names.
 pub type Extended = BTreeMap<Vec<u8>, Vec<u8>>;
 
+/// The attribute with a file's own access control list.
+pub const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
+const ACLS: [&[u8]; 2] = [ACCESS_ACL, b"system.posix_acl_default"];
 /// The most bytes of a value or of all names on Linux.
 const MOST_BYTES: usize = 64 << 10;
 /// The bytes before the attributes of an inode.
@@ -24,8 +27,18 @@ pub fn is_kept(name: &[u8]) -> bool {
     name == b"security.capability" || own.is_some_and(|rest| !rest.is_empty() && !rest.starts_with(b"overlay."))
 }
 
-/// The attributes of a file of this host.
+/// Whether an attribute is an access control list.
+pub fn is_acl(name: &[u8]) -> bool {
+    ACLS.contains(&name)
+}
+
+/// The attributes of a file of this host that [belong to it](is_kept).
 pub fn of_host(path: &Path) -> io::Result<Extended> {
+    of_host_if(path, is_kept)
+}
+
+/// The attributes of a file of this host that have certain names.
+pub fn of_host_if(path: &Path, is_wanted: fn(&[u8]) -> bool) -> io::Result<Extended> {
     // Most files have none. Any name is too long for this buffer.
     if matches!(llistxattr(path, &mut [0u8; 1]), Ok(0) | Err(Errno::NOTSUP)) {
         return Ok(Extended::new());
@@ -36,13 +49,12 @@ pub fn of_host(path: &Path) -> io::Result<Extended> {
         let length = lgetxattr(path, name, &mut value[..])?;
         Ok((name.to_vec(), value[..length].to_vec()))
     };
-    names[..length].split(|&byte| byte == 0).filter(|name| is_kept(name)).map(read).collect()
+    names[..length].split(|&byte| byte == 0).filter(|name| !name.is_empty() && is_wanted(name)).map(read).collect()
 }
 
 /// Whether a file of this host has an access control list.
 pub fn has_acl(path: &Path) -> bool {
-    let names = ["system.posix_acl_access", "system.posix_acl_default"];
-    names.into_iter().any(|name| lgetxattr(path, name, &mut [0u8; 1]) == Err(Errno::RANGE))
+    ACLS.into_iter().any(|name| lgetxattr(path, name, &mut [0u8; 1]) == Err(Errno::RANGE))
 }
 
 /// The attributes as they follow an inode of EROFS: a header, and for each the length of its name, the number of its

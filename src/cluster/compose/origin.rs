@@ -190,12 +190,12 @@ fn outer_volume<'a>(project: &'a Project, service: &Service, path: &Path) -> Opt
 impl Stack<'_> {
     /// The refusal of mounts that hide the data of `path`. The `outer` volume has only an empty directory for it.
     fn hidden(&self, path: &Path, volume: &str, outer: Option<&String>) -> anyhow::Error {
+        let volumes = outer.map_or_else(|| "that volume".into(), |outer| format!("that volume and `{outer}`"));
         anyhow!(
             "the data of {} are in the volume `{volume}`, and these mounts would hide them. Go back to the earlier \
-             mounts and profiles. To change them, first copy the data to the host (lockstep compose cp), run \
-             `{COMPOSE} down`, and delete that volume{}: {}",
+             mounts and profiles. To change them, first copy all files of {volumes} to the host (lockstep compose cp), \
+             run `{COMPOSE} down`, and only then delete {volumes}: {}",
             shown(self.project, path),
-            outer.map(|outer| format!(" and `{outer}`")).unwrap_or_default(),
             self.command("volume delete", volume)
         )
     }

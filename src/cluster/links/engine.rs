@@ -1,7 +1,8 @@
 //! The agent's client of the Docker Engine's API.
 //!
-//! With socket activation, a connection starts an engine that was stopped on purpose. So there are only two, which are
-//! opened while `dockerd` runs, and end with it.
+//! With socket activation, a connection starts an engine that was stopped on purpose. systemd also keeps one that is made
+//! while the engine stops, and starts the engine again for it. So there are only two, which are opened while `dockerd`
+//! itself listens, and end with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -22,6 +23,7 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use super::ENGINE_SOCKET;
+use crate::local_system::port_holder::Socket;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 const MAX_ANSWER_BYTES: usize = 64 << 20;
@@ -132,7 +134,7 @@ pub struct Refusal {
 }
 
 /// The process of the engine of this host. A rootless one, and one in a container, have other networks.
-pub fn daemon() -> Option<u32> {
+fn daemon() -> Option<u32> {
     let own = fs::read_link("/proc/self/ns/net").ok()?;
     let is_it = |pid: &u32| {
         fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"dockerd\n")
@@ -178,6 +180,9 @@ pub struct Engine {
 
 impl Engine {
     pub async fn connect() -> anyhow::Result<Self> {
+        ensure!(nix::unistd::geteuid().is_root(), "its agent does not run as root");
+        let daemon = daemon().context("no Docker Engine runs")?;
+        Socket::of_engine(daemon).with_context(|| format!("the Docker Engine does not listen at {ENGINE_SOCKET}"))?;
         let connect = async {
             let (mut requests, mut listening) = (Connection::open().await?, Connection::open().await?);
             let pong = requests.send(Method::HEAD, "/_ping", Vec::new()).await?;
@@ -188,7 +193,8 @@ impl Engine {
             let (events, unread) = (events.into_body(), Vec::new());
             Ok(Engine { requests, version, _listening: listening, events, unread, changed: None })
         };
-        timeout(PATIENCE, connect).await.context("it takes too long")?
+        let connected = timeout(PATIENCE, connect).await.context("it takes too long");
+        connected.and_then(|connected| connected).context("the Docker Engine does not answer")
     }
 
     /// After an error that is no [`Refusal`], the engine is lost.

@@ -9,7 +9,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_hypervisor::net::user::docker_link::{Block, Carrier, StandIn};
 use lockstep_os::task::{self, Runtime};
@@ -30,8 +29,8 @@ use crate::state::watcher::ViewResult;
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// The pause after a stand-in or the arbiters have refused something.
 const RETRY_PAUSE: Duration = Duration::from_secs(3);
-/// An engine that has closed its connections may be stopping for so long. A new one would start it again.
-const STOP_TIME: Duration = Duration::from_secs(30);
+/// The pause before each attempt to reach an engine that was lost.
+const RECONNECT_PAUSE: Duration = Duration::from_secs(1);
 /// A VM may be out of reach for so long without a word. A failover takes less.
 const FAILOVER_GRACE: Duration = Duration::from_secs(10);
 
@@ -82,16 +81,8 @@ async fn publish(sessions: Arc<Sessions>, host: String, mut reports: watch::Rece
 
 /// What the keeper has of the engine.
 enum Connection {
-    Open {
-        engine: Box<Engine>,
-        daemon: u32,
-    },
-    /// `stopping`: the daemon that was lost, and when.
-    Closed {
-        why: String,
-        stopping: Option<(u32, Instant)>,
-        retry_at: Instant,
-    },
+    Open(Box<Engine>),
+    Closed { why: String, retry_at: Instant },
 }
 
 struct Keeper {
@@ -158,39 +149,32 @@ async fn run(Inputs { host, directory, sessions, mut views, mut links }: Inputs)
 
 impl Keeper {
     fn new(identity: &[u8], report: Report) -> Self {
-        let connection = Connection::Closed { why: String::new(), stopping: None, retry_at: Instant::now() };
+        let connection = Connection::Closed { why: String::new(), retry_at: Instant::now() };
         let (inventory, carrier, failures, unreached) = Default::default();
         let stand_ins = StandIns::of(identity);
         Keeper { stand_ins, connection, inventory, may_have_image: true, carrier, failures, unreached, report }
     }
 
     fn lose_engine(&mut self, error: &anyhow::Error) {
-        if let Connection::Open { daemon, .. } = self.connection {
-            let (why, now) = (format!("the Docker Engine does not answer ({error:#})"), Instant::now());
+        if let Connection::Open(_) = self.connection {
+            let why = format!("the Docker Engine does not answer ({error:#})");
             note!("{why}");
-            self.connection = Connection::Closed { why, stopping: Some((daemon, now)), retry_at: now };
+            self.connection = Connection::Closed { why, retry_at: Instant::now() + RECONNECT_PAUSE };
         }
     }
 
     /// Connects to the engine if need be, and learns what it has.
     async fn look(&mut self) {
-        if let Connection::Closed { why, stopping, retry_at } = &mut self.connection
+        if let Connection::Closed { why, retry_at } = &mut self.connection
             && *retry_at <= Instant::now()
         {
-            *retry_at = Instant::now() + LOOK_EVERY / 2;
-            let connect = async {
-                ensure!(nix::unistd::geteuid().is_root(), "its agent does not run as root");
-                let daemon = engine::daemon().context("no Docker Engine runs")?;
-                ensure!(stopping.is_none_or(|(lost, at)| lost != daemon || at.elapsed() > STOP_TIME), why.clone());
-                let engine = Engine::connect().await.context("the Docker Engine does not answer")?.into();
-                Ok(Connection::Open { engine, daemon })
-            };
-            match connect.await {
-                Ok(connection) => self.connection = connection,
+            *retry_at = Instant::now() + RECONNECT_PAUSE;
+            match Engine::connect().await {
+                Ok(engine) => self.connection = Connection::Open(engine.into()),
                 Err(error) => *why = format!("{error:#}"),
             }
         }
-        if let Connection::Open { engine, .. } = &mut self.connection {
+        if let Connection::Open(engine) = &mut self.connection {
             let mut inventory = self.inventory.take();
             let (is_first, looked) = (inventory.is_none(), engine.look(inventory.get_or_insert_default()).await);
             self.inventory = inventory.filter(|_| looked.is_ok() || !is_first);
@@ -201,7 +185,7 @@ impl Keeper {
     /// Waits for news of the engine. Cancellation safe.
     async fn listen(&mut self) {
         match &mut self.connection {
-            Connection::Open { engine, .. } => engine.listen().await.unwrap_or_else(|error| self.lose_engine(&error)),
+            Connection::Open(engine) => engine.listen().await.unwrap_or_else(|error| self.lose_engine(&error)),
             Connection::Closed { .. } => std::future::pending().await,
         }
     }
@@ -209,7 +193,7 @@ impl Keeper {
     /// Connects what runs, and renews the report. Returns the stand-ins that are to exist.
     fn follow(&mut self, link: &Link, view: &View, rows: &BTreeMap<String, Row>) -> BTreeMap<String, Wanted> {
         self.report.engine_fault = match &self.connection {
-            Connection::Open { .. } => None,
+            Connection::Open(_) => None,
             Connection::Closed { why, .. } => Some(why.clone()),
         };
         let is_observed = self.report.engine_fault.is_none();
@@ -294,7 +278,7 @@ impl Keeper {
 
     /// Changes one thing in Docker. Returns whether there was any.
     async fn take_step(&mut self, wanted: &BTreeMap<String, Wanted>) -> bool {
-        let (Connection::Open { engine, .. }, Some(inventory)) = (&mut self.connection, &self.inventory) else {
+        let (Connection::Open(engine), Some(inventory)) = (&mut self.connection, &self.inventory) else {
             return false;
         };
         let steps = self.stand_ins.steps(wanted, inventory);

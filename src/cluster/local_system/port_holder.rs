@@ -3,7 +3,7 @@
 use std::fmt;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use lockstep_hypervisor::net::user::publish::{Ports, Protocol};
 
@@ -15,6 +15,11 @@ pub(crate) struct Socket {
     target: PathBuf,
 }
 
+/// Whether a socket has the name of Docker's, or is the target of a link at its usual place.
+fn is_engine_socket(path: &str) -> bool {
+    path.ends_with("docker.sock") || fs::read_link("/run/docker.sock").is_ok_and(|target| target == Path::new(path))
+}
+
 impl Socket {
     /// The first of these inodes that the process has.
     fn of(pid: u32, inodes: &[String]) -> Option<Self> {
@@ -23,6 +28,18 @@ impl Socket {
             let inode = target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?;
             inodes.iter().any(|it| it == inode).then(|| Socket { descriptor: entry.path(), target: target.clone() })
         })
+    }
+
+    /// The socket on which this `dockerd` serves its API. An engine that shuts down closes it before it stops its
+    /// containers.
+    pub fn of_engine(pid: u32) -> Option<Self> {
+        const LISTENS: &str = "00010000";
+        let inode = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
+            [_, _, _, LISTENS, _, _, inode, path] if is_engine_socket(path) => Some(inode.to_owned()),
+            _ => None,
+        };
+        let sockets = fs::read("/proc/net/unix").ok()?;
+        Socket::of(pid, &Vec::from_iter(String::from_utf8_lossy(&sockets).lines().filter_map(inode)))
     }
 
     pub fn is_open(&self) -> bool {
@@ -61,18 +78,11 @@ impl Holder {
         ["docker-proxy", "dockerd"].contains(&self.name.as_str())
     }
 
-    /// The socket of that engine's API. An engine that shuts down closes it before it stops its containers.
+    /// The socket of that engine's API.
     pub fn engine_socket(&self) -> Option<Socket> {
-        const LISTENS: &str = "00010000";
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).ok()?;
         let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()?;
-        let inode = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
-            [_, _, _, LISTENS, _, _, inode, path] if path.ends_with("docker.sock") => Some(inode.to_owned()),
-            _ => None,
-        };
-        let sockets = fs::read("/proc/net/unix").ok()?;
-        let inodes = Vec::from_iter(String::from_utf8_lossy(&sockets).lines().filter_map(inode));
-        Socket::of(if self.name == "dockerd" { self.pid } else { parent }, &inodes)
+        Socket::of_engine(if self.name == "dockerd" { self.pid } else { parent })
     }
 }
 

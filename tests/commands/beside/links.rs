@@ -127,3 +127,18 @@ fn a_link_returns_by_itself_and_leaves_nothing_behind() {
     shop.0.run("b", "lockstep cluster remove a");
     assert!(shop.in_docker().iter().all(|name| ["proxy", "other"].contains(&name.as_str())));
 }
+
+/// systemd would keep a connection that nobody accepts, and start the engine again for it.
+#[test]
+fn no_agent_connects_to_an_engine_that_is_stopping() {
+    let shop = Shop::on(Computers::cluster(&["a"], 1), "");
+    shop.run("engine stop; ACTIVATED=1 engine start; docker network create proxy");
+    shop.run("lockstep network link proxy; lockstep network unlink proxy");
+    // The engine stops for as long as this container does.
+    let slow = "sh -c 'trap \"touch /out/asked\" TERM; until [ -e /out/end ]; do sleep 0.1; done'";
+    shop.run(&format!("docker run -d --stop-timeout 600 -v /srv/shop:/out app:1 {slow}; kill $(cat /run/docker.pid)"));
+    shop.0.prints("a", "ls /srv/shop", "asked");
+    shop.refuses("lockstep network link proxy", "the Docker Engine does not listen at /run/docker.sock");
+    assert_eq!(shop.run("ss -Hxl src /run/docker.sock | awk '{ print $3 }'"), "0\n", "no connection is pending");
+    shop.run("touch end");
+}

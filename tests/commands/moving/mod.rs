@@ -1,5 +1,6 @@
 //! Tests `compose up --from-docker` and `compose down --to-docker` with a real Docker Engine.
 
+mod abandoned;
 mod cluster;
 mod kills;
 
@@ -265,4 +266,36 @@ fn memory_stays_bounded_for_many_files() {
     let figures: Value = serde_json::from_str(&printed).unwrap();
     assert_eq!(figures["files"], files);
     assert!(["in_mib", "out_mib"].iter().all(|name| figures[name].as_u64().unwrap() < 256));
+}
+
+#[test]
+fn owners_and_access_control_lists_outlast_both_moves_under_userns_remap() {
+    let shop = Shop::with(
+        json!({}),
+        &format!("services: {{app: {{{IDLE}, volumes: ['./folder:/folder', 'data:/data']}}}}\nvolumes: {{data: }}"),
+    );
+    shop.run(
+        "docker save --output ~/image.tar app:1; engine stop; useradd --system remap
+         echo remap:200000:65536 | tee /etc/subuid >/etc/subgid
+         DOCKERD_OPTIONS=--userns-remap=remap engine start; docker load --input ~/image.tar",
+    );
+    // The folder is a user's of the host, who lets the container's root in.
+    shop.run(
+        "install -d -o 1000 -g 1000 -m 750 folder; install -o 1000 -g 1000 -m 600 /dev/null folder/notes
+         setfacl -R -m u:200000:rwX,u:1001:r folder; docker compose up -d",
+    );
+    shop.exec("docker", "echo docker | tee /folder/notes /folder/own >/data/rows; chown 5:6 /folder/own /data/rows");
+    let rights = |place: &str| shop.run(&format!("cd {place}; find . | sort | xargs getfacl --numeric"));
+    let volume = |name| format!("/var/lib/docker/200000.200000/volumes/{name}/_data");
+    let before = [rights("folder"), rights(&volume("shop_data"))];
+    let owners = "stat -c %u:%g /folder/notes /folder/own /data/rows";
+    let seen = shop.exec("docker", owners);
+
+    shop.run(IN);
+    assert_eq!(shop.exec("lockstep", owners), seen);
+    shop.exec("lockstep", "echo lockstep >>/folder/notes");
+    shop.run(&format!("{OUT}; docker compose up -d"));
+    assert_eq!([rights("folder.old-*"), rights(&volume("shop_data.old-*"))], before);
+    assert_eq!([rights("folder"), rights(&volume("shop_data"))], before);
+    assert_eq!(shop.exec("docker", "cat /folder/notes"), "docker\nlockstep\n");
 }

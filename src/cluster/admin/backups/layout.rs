@@ -10,7 +10,7 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Read;
+use std::io::{BufRead, Read};
 use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
@@ -20,7 +20,7 @@ use lockstep_store::chain::snapshots::is_name;
 use serde::{Deserialize, Serialize};
 
 use super::locks;
-use super::messages::Cause;
+use super::messages::Failure;
 use super::restic::{self, Patience};
 use crate::operations::volumes::data_directory;
 use crate::snapshots::schedules::record::{Predecessors, Schedule, key};
@@ -34,6 +34,8 @@ const TAG: &str = "lockstep";
 /// Begins the name of a predecessor's tag.
 const CONTINUES: &str = "continues-";
 const MAX_MANIFEST_BYTES: u64 = 64 << 20;
+/// So many snapshots are named on one command line.
+const MAX_IDS: usize = 1000;
 
 /// Something below [`ROOT`].
 #[derive(Clone, Copy)]
@@ -161,6 +163,7 @@ pub(super) struct Backup {
 struct ResticSnapshot {
     id: String,
     time: String,
+    #[serde(default)]
     tags: Vec<String>,
 }
 
@@ -193,23 +196,41 @@ pub(super) struct Listing {
     pub unreadable: Option<anyhow::Error>,
 }
 
-pub(super) fn list(repository: &Repository) -> anyhow::Result<Listing> {
-    let listing = list_once(repository)?;
-    // Without a lock, a snapshot that has just been deleted seems unreadable.
-    if listing.unreadable.is_some() { list_once(repository) } else { Ok(listing) }
+/// Reads the snapshots with these IDs, or all.
+fn read_snapshots(repository: &Repository, ids: &[String]) -> anyhow::Result<Vec<ResticSnapshot>> {
+    let arguments = ["snapshots", "--no-lock", "--json"].into_iter().chain(ids.iter().map(String::as_str));
+    let output = restic::run(repository, &Vec::from_iter(arguments), Patience::Normal)?;
+    let snapshots: Option<_> = serde_json::from_reader(output).context("restic's list of snapshots")?;
+    Ok(snapshots.unwrap_or_default())
 }
 
-fn list_once(repository: &Repository) -> anyhow::Result<Listing> {
-    let arguments = ["snapshots", "--no-lock", "--json", "--tag", TAG];
-    let (output, result) = restic::attempt(repository, &arguments, &[], Patience::Normal)?;
-    let unreadable = match result {
-        Err(error) if Cause::of(&error) != Cause::Incomplete => return Err(error),
-        result => result.context("some snapshots are unreadable").err(),
-    };
-    let snapshots: Option<Vec<ResticSnapshot>> =
-        serde_json::from_reader(output).context("restic's list of snapshots")?;
-    let mut backups = BTreeMap::new();
-    for snapshot in snapshots.unwrap_or_default() {
+/// Reads all snapshots that can be read, and says why the others cannot. After 0.19.1, restic lists nothing if one is
+/// unreadable, and names only the first. So it is asked again for the rest, until it names no more.
+fn read_readable(repository: &Repository) -> anyhow::Result<(Vec<ResticSnapshot>, Option<anyhow::Error>)> {
+    let (mut result, mut named, mut unreadable) = (read_snapshots(repository, &[]), BTreeSet::new(), None);
+    loop {
+        let error = match result {
+            Ok(snapshots) => return Ok((snapshots, unreadable)),
+            Err(error) => error,
+        };
+        let count = named.len();
+        named.extend(error.downcast_ref::<Failure>().into_iter().flat_map(|it| it.unreadable_snapshots.clone()));
+        if named.len() == count {
+            return Err(error);
+        }
+        let ids = restic::run(repository, &["list", "snapshots", "--no-lock"], Patience::Normal)?;
+        let mut ids = ids.lines().collect::<Result<Vec<_>, _>>()?;
+        // Without a lock, a snapshot that has just been deleted is named too, but is no longer listed.
+        let left_out = ids.extract_if(.., |id| named.iter().any(|short| id.starts_with(short))).count();
+        unreadable = (left_out > 0).then(|| unreadable.unwrap_or(error.context("some snapshots are unreadable")));
+        let chunks: anyhow::Result<Vec<_>> = ids.chunks(MAX_IDS).map(|ids| read_snapshots(repository, ids)).collect();
+        result = chunks.map(|chunks| chunks.into_iter().flatten().collect());
+    }
+}
+
+pub(super) fn list(repository: &Repository) -> anyhow::Result<Listing> {
+    let ((snapshots, unreadable), mut backups) = (read_readable(repository)?, BTreeMap::new());
+    for snapshot in snapshots.into_iter().filter(|snapshot| snapshot.tags.iter().any(|tag| tag == TAG)) {
         let Some((label, part)) = snapshot.label() else { continue };
         let key = (label.time, label.name.clone(), label.cluster.clone());
         let backup = backups.entry(key).or_insert(Backup { label, files: None, manifest: None });
@@ -219,20 +240,28 @@ fn list_once(repository: &Repository) -> anyhow::Result<Listing> {
     Ok(Listing { backups: backups.into_values().collect(), unreadable })
 }
 
-fn forget(repository: &Repository, options: &[&str], backups: &[&Backup]) -> anyhow::Result<()> {
+fn run_forget(
+    repository: &Repository,
+    options: &[&str],
+    backups: &[&Backup],
+    patience: Patience,
+) -> anyhow::Result<()> {
     let ids = backups.iter().flat_map(|backup| [&backup.manifest, &backup.files]).flatten().map(String::as_str);
-    let arguments = Vec::from_iter(["forget", "--prune"].into_iter().chain(options.iter().copied()).chain(ids));
-    locks::despite_dead(repository, || restic::run(repository, &arguments, Patience::Long)).map(drop)
+    let arguments = Vec::from_iter(["forget"].into_iter().chain(options.iter().copied()).chain(ids));
+    locks::despite_dead(repository, || restic::run(repository, &arguments, patience)).map(drop)
 }
 
-/// Deletes exactly these backups, and the data that no snapshot uses any more.
-pub(super) fn delete(repository: &Repository, backups: &[&Backup]) -> anyhow::Result<()> {
-    forget(repository, &[], backups)
+/// Fails if the backups other than these lack data. A [`prune`] would notice that only after these are gone.
+pub(super) fn check_others_are_whole(repository: &Repository, backups: &[&Backup]) -> anyhow::Result<()> {
+    run_forget(repository, &["--prune", "--dry-run"], backups, Patience::Long)
 }
 
-/// The same, unless the backups that would remain lack data. restic notices that only after it has forgotten these.
-pub(super) fn delete_if_others_are_whole(repository: &Repository, backups: &[&Backup]) -> anyhow::Result<()> {
-    forget(repository, &["--dry-run"], backups).and_then(|()| delete(repository, backups))
+/// Deletes exactly these backups. Their data stay until a [`prune`].
+///
+/// With `--prune`, restic 0.17 to 0.18.1 would go on after a refused deletion. On an append-only server, that uploads
+/// repacked data which nobody can remove.
+pub(super) fn forget(repository: &Repository, backups: &[&Backup]) -> anyhow::Result<()> {
+    run_forget(repository, &[], backups, Patience::Short)
 }
 
 /// Deletes only the data that no snapshot uses.

@@ -297,7 +297,11 @@ impl Library {
         match self.find(name, Some(snapshot), |_| true).await?.stored {
             Stored::InCluster(snapshot) => Snapshots::open(self.sessions()?).await?.delete(&snapshot).await,
             Stored::InRepository(repository, backup) => {
-                on_a_thread(move || layout::delete(&repository, &[&backup])).await
+                let delete = move || {
+                    layout::forget(&repository, &[&backup])?;
+                    layout::prune(&repository).context("the backup is deleted, but its data stay until the next prune")
+                };
+                on_a_thread(delete).await
             }
         }
     }

@@ -21,9 +21,19 @@ struct Lock {
     time: String,
 }
 
+fn list(repository: &Repository) -> anyhow::Result<Vec<String>> {
+    Ok(restic::run(repository, &["list", "locks", "--no-lock"], Patience::Short)?.lines().collect::<Result<_, _>>()?)
+}
+
 fn are_all_dead(repository: &Repository) -> anyhow::Result<bool> {
-    for id in restic::run(repository, &["list", "locks", "--no-lock"], Patience::Short)?.lines() {
-        let lock = restic::run(repository, &["cat", "lock", "--no-lock", &id?], Patience::Short)?;
+    for id in list(repository)? {
+        let lock = match restic::run(repository, &["cat", "lock", "--no-lock", &id], Patience::Short) {
+            Ok(lock) => lock,
+            // An interrupted upload leaves an empty file for ever. restic ignores it, and `unlock` leaves it alone.
+            Err(_) if list(repository)?.contains(&id) => continue,
+            // A live process has just renewed its lock, which changes the ID.
+            Err(_) => return Ok(false),
+        };
         let lock: Lock = serde_json::from_reader(lock).context("restic's lock")?;
         let time = u64::try_from(lock.time.parse::<jiff::Timestamp>()?.as_second())?;
         if calendar::now().saturating_sub(time) <= MAX_AGE_S {
@@ -50,7 +60,6 @@ pub(super) fn unlock(repository: &Repository) -> anyhow::Result<()> {
 /// Runs a command that takes a lock, and once more if only dead processes were in its way.
 pub(super) fn despite_dead<T>(repository: &Repository, command: impl Fn() -> anyhow::Result<T>) -> anyhow::Result<T> {
     match command() {
-        // A lock that cannot be read has probably just been renewed.
         Err(error) if Cause::of(&error) == Cause::Locked && are_all_dead(repository).unwrap_or(false) => {
             unlock(repository)?;
             command()

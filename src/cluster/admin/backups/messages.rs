@@ -1,7 +1,9 @@
-//! Turns restic's exit status and messages into a result, for releases 0.14 to 0.19. Nothing else reads its texts.
+//! Turns restic's exit status and messages into a result, for releases from 0.14 on. Nothing else reads its texts.
 //!
 //! The status alone does not tell: 10 and 11 exist only since 0.17, and some commands end with 0 after they have left
 //! out a part of their work.
+
+use std::collections::BTreeSet;
 
 use crate::snapshots::schedules::Repository;
 
@@ -32,6 +34,10 @@ const DAMAGED: [&str; 5] = [
     "packs from index missing in repo",
     "pack size does not match calculated size from index",
 ];
+/// What precedes the ID of a snapshot that restic cannot read.
+const UNREADABLE: [&str; 3] = ["could not load snapshot ", "failed to load snapshot ", "Ignoring \""];
+/// The digits of an ID that restic always prints.
+const SHORT_ID_DIGITS: usize = 8;
 const RETRY: &str = " returned error, retrying after ";
 /// The requests with which every command begins.
 const OPENING: [&str; 4] = ["Stat(<config/", "List(key)", "Load(<key/", "Load(<config/"];
@@ -54,6 +60,8 @@ pub(super) enum Cause {
 pub(super) struct Failure {
     pub cause: Cause,
     pub summary: String,
+    /// The short IDs of the snapshots that restic has named as unreadable.
+    pub unreadable_snapshots: BTreeSet<String>,
 }
 
 impl Cause {
@@ -89,7 +97,7 @@ impl Messages {
     /// Why a command with this exit status has failed, if it has.
     pub fn cause(&self, status: Option<i32>) -> Option<Cause> {
         let is_skipped = |line: &str| {
-            ["could not load snapshot ", "Ignoring \""].iter().any(|it| line.starts_with(it))
+            UNREADABLE.iter().any(|it| line.starts_with(it))
                 || (line.starts_with("unable to remove ") && line.contains(" from the repository"))
         };
         // Azure's answer has several lines.
@@ -106,6 +114,17 @@ impl Messages {
             Some(1) if self.has(|line| DAMAGED.iter().any(|it| line.contains(it))) => Cause::Damaged,
             _ => Cause::Other,
         })
+    }
+
+    /// The error of a command that has printed these messages.
+    pub fn failure(&self, cause: Cause, repository: &Repository) -> Failure {
+        Failure { cause, summary: self.summary(repository), unreadable_snapshots: self.unreadable_snapshots() }
+    }
+
+    fn unreadable_snapshots(&self) -> BTreeSet<String> {
+        let rests = self.0.iter().flat_map(|line| UNREADABLE.iter().filter_map(|it| Some(line.split_once(it)?.1)));
+        let ids = rests.filter_map(|rest| rest.get(..SHORT_ID_DIGITS));
+        ids.filter(|id| id.bytes().all(|byte| byte.is_ascii_hexdigit())).map(String::from).collect()
     }
 
     fn retries(&self) -> impl Iterator<Item = &String> {
@@ -162,6 +181,18 @@ mod tests {
         ] {
             assert_eq!(cause(why), Some(Cause::Other), "{why}");
         }
+    }
+
+    /// The other tests run no release after 0.19.1.
+    #[test]
+    fn a_listing_that_fails_altogether_names_its_unreadable_snapshot() {
+        let error = |text| format!(r#"{{"message_type":"exit_error","code":1,"message":"{text}"}}"#);
+        let named = |text| Vec::from_iter(Messages::parse(&error(text)).unreadable_snapshots());
+        assert_eq!(
+            named("failed to load snapshot 0a1b2c3d: LoadRaw(<snapshot/0a1b2c3d4e>): invalid data returned"),
+            ["0a1b2c3d"]
+        );
+        assert!(named("Fatal: wrong password or no key found").is_empty());
     }
 
     #[test]

@@ -111,8 +111,10 @@ impl<'a> Restic<'a> {
         let messages = self.messages()?;
         let summary = messages.summary(self.repository);
         match messages.cause(status.code()) {
-            Some(cause) if summary.is_empty() => bail!(Failure { cause, summary: status.to_string() }),
-            Some(cause) => bail!(Failure { cause, summary }),
+            Some(cause) if summary.is_empty() => {
+                bail!(Failure { summary: status.to_string(), ..messages.failure(cause, self.repository) })
+            }
+            Some(cause) => bail!(messages.failure(cause, self.repository)),
             None if summary.is_empty() => {}
             None => note!("warning: restic: {summary}"),
         }
@@ -130,7 +132,7 @@ impl<'a> Restic<'a> {
                 return self.result(status);
             }
             let messages = self.messages()?;
-            let failure = |cause| Failure { cause, summary: messages.summary(self.repository) };
+            let failure = |cause| messages.failure(cause, self.repository);
             if messages.awaits_repository() {
                 bail!(failure(Cause::NoRepository));
             }
@@ -178,27 +180,25 @@ impl Drop for Restic<'_> {
     }
 }
 
-/// Runs a command, and returns its output and its result. Its input is a file, because it would take a broken pipe for
-/// the end.
-pub(super) fn attempt(
+/// Runs a command that must succeed, and returns its output. Its input is a file, because it would take a broken pipe
+/// for the end.
+pub(super) fn run_with_input(
     repository: &Repository,
     arguments: &[&str],
     input: &[u8],
     patience: Patience,
-) -> anyhow::Result<(BufReader<File>, anyhow::Result<()>)> {
+) -> anyhow::Result<BufReader<File>> {
     let (stdin, mut output) = (memory_file()?, memory_file()?);
     stdin.write_all_at(input, 0)?;
     let stdout = output.try_clone()?;
-    let restic = Restic::start(repository, arguments, Signal::SIGINT, |it| it.stdin(stdin).stdout(stdout))?;
-    let result = restic.wait_with(patience);
+    Restic::start(repository, arguments, Signal::SIGINT, |it| it.stdin(stdin).stdout(stdout))?.wait_with(patience)?;
     output.rewind()?;
-    Ok((BufReader::new(output), result))
+    Ok(BufReader::new(output))
 }
 
-/// Runs a command that must succeed, and returns its output.
+/// The same without input.
 pub(super) fn run(repository: &Repository, arguments: &[&str], patience: Patience) -> anyhow::Result<BufReader<File>> {
-    let (output, result) = attempt(repository, arguments, &[], patience)?;
-    result.map(|()| output)
+    run_with_input(repository, arguments, &[], patience)
 }
 
 /// Calls `meanwhile` while a command is blocked on the second page of its output, and then interrupts the command.

@@ -10,6 +10,7 @@ use crate::snapshots::schedules::checks::Check;
 use crate::snapshots::schedules::record::Schedule;
 
 /// The retention after one backup.
+#[derive(Clone)]
 pub(super) struct Retention {
     pub newest: Label,
     pub schedule: Schedule,
@@ -17,8 +18,8 @@ pub(super) struct Retention {
     pub check: Check,
     /// The names of the backups that are being read.
     pub pinned: BTreeSet<String>,
-    /// Whether the last retention has failed. It may have left data that no snapshot uses.
-    pub is_retry: bool,
+    /// Whether backups were deleted, and their data not pruned yet. Only then is the server known to permit deletions.
+    pub needs_prune: bool,
 }
 
 /// Whether a backup is the last with a volume that was then deleted or replaced. `all` are sorted, the oldest first.
@@ -46,18 +47,24 @@ impl Retention {
         expired
     }
 
-    /// Deletes the expired backups of the newest one's owner and cluster. It blocks.
-    pub fn apply(&self, repository: &Repository, listing: Listing) -> anyhow::Result<()> {
+    /// Deletes the expired backups of the newest one's owner and cluster, and updates `needs_prune`. It blocks.
+    pub fn apply(&mut self, repository: &Repository, listing: Listing) -> anyhow::Result<()> {
         // The older backups may be the only whole ones.
         ensure!(self.check.damage.is_none(), "the repository has failed its check");
         // A backup whose manifest is unreadable would seem incomplete.
         if let Some(error) = listing.unreadable {
             bail!(error);
         }
-        match &self.expired(&listing.backups)[..] {
-            [] if self.is_retry => layout::prune(repository),
-            [] => Ok(()),
-            expired => layout::delete_if_others_are_whole(repository, expired),
+        let expired = self.expired(&listing.backups);
+        if !expired.is_empty() {
+            layout::check_others_are_whole(repository, &expired)?;
+            layout::forget(repository, &expired)?;
+            self.needs_prune = true;
         }
+        if self.needs_prune {
+            layout::prune(repository)?;
+            self.needs_prune = false;
+        }
+        Ok(())
     }
 }

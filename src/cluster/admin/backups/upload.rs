@@ -80,5 +80,5 @@ impl Upload {
 pub(super) fn commit(repository: &Repository, label: &Label, manifest: &Manifest) -> anyhow::Result<()> {
     let [tags, host, time] = label.options(Part::Manifest);
     let arguments = ["backup", "--force", &tags, &host, &time, "--stdin", "--stdin-filename", MANIFEST];
-    restic::attempt(repository, &arguments, &serde_json::to_vec_pretty(manifest)?, Patience::Normal)?.1
+    restic::run_with_input(repository, &arguments, &serde_json::to_vec_pretty(manifest)?, Patience::Normal).map(drop)
 }

@@ -180,15 +180,19 @@ impl Worker {
 
     async fn check_and_expire(&self, repository: &Repository, newest: Label, listing: Listing) -> anyhow::Result<()> {
         let check = self.check(repository, &listing).await?;
-        let retention = Retention {
+        let mut retention = Retention {
             newest,
             schedule: self.row.schedule.clone(),
             check: check.clone(),
             pinned: pins::pinned(&self.sessions).await?,
-            is_retry: self.row.progress.retention_failure.is_some(),
+            needs_prune: self.row.progress.needs_prune,
         };
         let own = repository.clone();
-        let result = on_a_thread(move || retention.apply(&own, listing)).await;
+        let (result, needs_prune) =
+            on_a_thread(move || Ok((retention.apply(&own, listing), retention.needs_prune))).await?;
+        if needs_prune != self.row.progress.needs_prune {
+            change_claimed(&self.sessions, self.run.id, |row| row.progress.needs_prune = needs_prune).await?;
+        }
         if let Some(error) = result.as_ref().err().filter(|error| Cause::of(error) == Cause::Damaged) {
             let failed = Check { time: now(), damage: Some(format!("{error:#}")), ..check };
             checks::store(&self.sessions, &repository.location, Some(&failed)).await?;

@@ -27,8 +27,17 @@ pub(crate) struct Info {
 }
 
 impl Info {
+    fn has_option(&self, name: &str) -> bool {
+        self.security_options.iter().flatten().any(|option| option.starts_with(name))
+    }
+
     pub fn is_rootless(&self) -> bool {
-        self.security_options.iter().flatten().any(|option| option.starts_with("name=rootless"))
+        self.has_option("name=rootless")
+    }
+
+    /// Whether it runs with `userns-remap`.
+    pub fn remaps_users(&self) -> bool {
+        self.has_option("name=userns")
     }
 }
 
@@ -44,12 +53,12 @@ impl Engine {
 
     /// Whether this process sees the engine's files as its containers do: all of them, and with the same owners.
     pub fn shares_files(&self, info: &Info) -> bool {
-        let maps_users = |option: &String| ["name=rootless", "name=userns"].iter().any(|it| option.starts_with(it));
         self.socket().is_some()
             && nix::unistd::geteuid().is_root()
             && nix::unistd::gethostname().is_ok_and(|name| name == info.name.as_str())
             && info.docker_root_dir.join("volumes").is_dir()
-            && !info.security_options.iter().flatten().any(maps_users)
+            && !info.is_rootless()
+            && !info.remaps_users()
     }
 
     pub fn order(&self, arguments: &[&str]) -> anyhow::Result<String> {

@@ -90,9 +90,7 @@ impl Stack<'_> {
     ) -> anyhow::Result<BTreeSet<String>> {
         let (project, name) = (self.project, &self.project.name);
         let mut arriving = match self.own_move().await? {
-            Some(Move { phase: Phase::Left { .. }, .. }) => {
-                bail!("the move of `{name}` to Docker is not finished: {COMPOSE} down --to-docker")
-            }
+            Some(record @ Move { phase: Phase::Left { .. }, .. }) => return Err(record.unfinished_departure(name)),
             Some(record) if !record.has_arrived() => session.check_engine(&record).map(|()| record.services)?,
             Some(_) | None => BTreeSet::new(),
         };

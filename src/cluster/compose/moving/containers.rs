@@ -175,12 +175,20 @@ impl Parked {
     }
 
     /// The commands that undo what is left of its move.
-    pub fn restoring_commands(&self, is_barred: bool) -> Vec<String> {
+    fn restoring_commands(&self, is_barred: bool) -> Vec<String> {
         let Parked { name, barred_name, .. } = self;
         let unbar =
             [format!("docker rename {barred_name} {name}"), format!("docker network disconnect -f {BARRIER} {name}")];
         let policy = self.restoring_option().map(|option| format!("docker update {option} {name}"));
         unbar.into_iter().filter(|_| is_barred).chain(policy).collect()
+    }
+}
+
+/// Tells the user how to undo what a move has done to these containers.
+pub fn print_restoring_commands(parked: &[Parked], is_barred: bool) {
+    let commands = Vec::from_iter(parked.iter().flat_map(|it| it.restoring_commands(is_barred)));
+    if !commands.is_empty() {
+        note!("to let Docker's containers start as before, with the data that they have: {}", commands.join("; "));
     }
 }
 

@@ -2,6 +2,9 @@
 //!
 //! That is this very program. If only the engine can reach the files, it runs in a container. So a move also works
 //! without root, with a remote or rootless engine, and with any volume driver.
+//!
+//! With `userns-remap`, data that move in are read in the containers' user namespace, so that a guest sees the owners
+//! that its container saw. All other couriers run outside of it, because there they could not name the host's users.
 
 use std::fmt;
 use std::fs::File;
@@ -14,6 +17,8 @@ use anyhow::{Context, anyhow, ensure};
 use lockstep_image::host::gather;
 use serde::{Deserialize, Serialize};
 
+use super::copy::attributes::Provenance;
+use super::copy::ids::IdMaps;
 use super::copy::pack::Packer;
 use super::copy::unpack::unpack;
 use super::copy::walk::{Layout, Usage, measure};
@@ -42,35 +47,63 @@ impl fmt::Display for Place {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Task {
     Measure,
     /// The same before a write. A directory that is missing is made.
     Prepare,
-    Pack,
+    /// Sends the tree with all attributes, for a copy on the same host.
+    PackExactly,
     /// Sends drafts, and then the tree when a byte arrives.
     PackWithDrafts,
-    Unpack,
+    Unpack(Provenance),
+}
+
+impl Task {
+    fn writes(&self) -> bool {
+        matches!(self, Task::Prepare | Task::Unpack(_))
+    }
+
+    /// Whether it must see the owners as the host does, and not as the services do.
+    fn needs_host_ids(&self) -> bool {
+        match self {
+            Task::Measure | Task::PackWithDrafts => false,
+            Task::Prepare | Task::PackExactly | Task::Unpack(_) => true,
+        }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+enum Order {
+    Files(Task, Layout<PathBuf>),
+    /// Prints the mappings of the courier's user namespace.
+    IdMaps,
 }
 
 /// Carries out the order that a move gives a courier.
 pub fn serve(order: &str) -> anyhow::Result<()> {
-    let (task, layout): (Task, Layout<PathBuf>) = serde_json::from_str(order).context("the order is damaged")?;
     // The standard output itself would look for the ends of lines.
     let mut output = File::from(std::os::fd::AsFd::as_fd(&io::stdout()).try_clone_to_owned()?);
-    if matches!(task, Task::Prepare | Task::Unpack) {
+    let (task, layout) = match serde_json::from_str(order).context("the order is damaged")? {
+        Order::Files(task, layout) => (task, layout),
+        Order::IdMaps => return Ok(serde_json::to_writer(output, &IdMaps::of_this_process()?)?),
+    };
+    if task.writes() {
         std::fs::create_dir_all(&layout.root)?;
     }
     match task {
         Task::Measure | Task::Prepare => Ok(serde_json::to_writer(output, &measure(&layout)?)?),
-        Task::Pack => Packer::new(output).tree(&layout),
+        Task::PackExactly => Packer::exact(output).tree(&layout),
         Task::PackWithDrafts => {
             let mut packer = Packer::new(output);
             packer.drafts(&layout)?;
             io::stdin().read_exact(&mut [0]).context("the move was given up")?;
             packer.tree(&layout)
         }
-        Task::Unpack => unpack(io::stdin().lock(), &layout).and_then(|()| Ok(output.write_all(DONE.as_bytes())?)),
+        Task::Unpack(provenance) => {
+            unpack(io::stdin().lock(), &layout, &provenance)?;
+            Ok(output.write_all(DONE.as_bytes())?)
+        }
     }
 }
 
@@ -104,6 +137,7 @@ impl Courier {
 pub struct Couriers {
     engine: Engine,
     shares_files: bool,
+    remaps_users: bool,
     project: String,
     /// Whether the engine has got their image.
     has_image: Arc<Mutex<bool>>,
@@ -123,8 +157,9 @@ impl Drop for Dismissal {
 impl Couriers {
     /// Removes what a killed command has left.
     pub fn new(engine: &Engine, info: &Info, project: &str) -> anyhow::Result<(Self, Dismissal)> {
-        let (shares_files, has_image) = (engine.shares_files(info), Arc::default());
-        let couriers = Couriers { engine: engine.clone(), shares_files, project: project.into(), has_image };
+        let (shares_files, remaps_users, has_image) = (engine.shares_files(info), info.remaps_users(), Arc::default());
+        let couriers =
+            Couriers { engine: engine.clone(), shares_files, remaps_users, project: project.into(), has_image };
         couriers.remove().map(|()| (couriers.clone(), Dismissal(couriers)))
     }
 
@@ -158,8 +193,8 @@ impl Couriers {
         }
     }
 
-    /// The command for a container with these places, and where it has them.
-    fn in_container(&self, layout: &Layout<Place>, writes: bool) -> anyhow::Result<(Command, Layout<PathBuf>)> {
+    /// The command for a container with these further options of `docker run`.
+    fn container(&self, options: &[String]) -> anyhow::Result<Command> {
         let program = std::env::current_exe()?;
         let mut has_image = self.has_image.lock().unwrap_or_else(PoisonError::into_inner);
         if !*has_image {
@@ -167,15 +202,23 @@ impl Couriers {
             self.engine.load(&self.image(), &files, &serde_json::json!({}), &data_directory("compose")?)?;
             *has_image = true;
         }
-        let (mut command, mut count) = (Command::new("docker"), 0);
+        let mut command = Command::new("docker");
         command.args(["run", "--rm", "--interactive", "--network=none", "--log-driver=none", "--read-only"]);
         // The capability is for the attributes `trusted.*`.
-        command.args(["--cap-add=SYS_ADMIN", "--security-opt=label=disable"]);
+        command.args(["--cap-add=SYS_ADMIN", "--security-opt=label=disable"]).args(options);
+        command.arg(format!("--label={LABEL}={}", self.project)).arg(self.image()).arg(program);
+        Ok(command)
+    }
+
+    /// The command for a container with these places, and where it has them.
+    fn in_container(&self, task: &Task, layout: &Layout<Place>) -> anyhow::Result<(Command, Layout<PathBuf>)> {
+        let (writes, mut count) = (task.writes(), 0);
+        let mut options = Vec::from_iter((self.remaps_users && task.needs_host_ids()).then(|| "--userns=host".into()));
         let inside = layout.try_map(|place| {
             count += 1;
             let target = format!("/lockstep-{count}");
             let rest = format!("target={target}{}", if writes { "" } else { ",readonly" });
-            command.arg(match place {
+            options.push(match place {
                 Place::Volume(name) => format!("--mount=type=volume,source={name},volume-nocopy,{rest}"),
                 // Only this form makes a directory that is missing.
                 Place::Directory(path) if writes => format!("--volume={}:{target}", path.to_str()?),
@@ -185,16 +228,15 @@ impl Couriers {
             });
             Some(target.into())
         });
-        command.arg(format!("--label={LABEL}={}", self.project)).arg(self.image()).arg(program);
-        Ok((command, inside.context("a path is not UTF-8")?))
+        Ok((self.container(&options)?, inside.context("a path is not UTF-8")?))
     }
 
     pub fn start(&self, task: Task, layout: &Layout<Place>) -> anyhow::Result<(Courier, ChildStdin, ChildStdout)> {
         match layout.try_map(|place| self.path_of(place)) {
             Some(paths) => self.start_here(task, &paths),
             None => {
-                let (command, paths) = self.in_container(layout, matches!(task, Task::Prepare | Task::Unpack))?;
-                spawn(command, task, &paths)
+                let (command, paths) = self.in_container(&task, layout)?;
+                spawn(command, &Order::Files(task, paths))
             }
         }
     }
@@ -205,7 +247,17 @@ impl Couriers {
         task: Task,
         paths: &Layout<PathBuf>,
     ) -> anyhow::Result<(Courier, ChildStdin, ChildStdout)> {
-        spawn(Command::new(std::env::current_exe()?), task, paths)
+        spawn(Command::new(std::env::current_exe()?), &Order::Files(task, paths.clone()))
+    }
+
+    /// How the files of a volume are to be written for this engine.
+    pub fn provenance_of_volumes(&self) -> anyhow::Result<Provenance> {
+        if !self.remaps_users {
+            return Ok(Provenance::Volume);
+        }
+        let (courier, _, output) = spawn(self.container(&[])?, &Order::IdMaps)?;
+        let maps = serde_json::from_reader(io::BufReader::new(output)).map_err(Into::into);
+        courier.end(maps).map(Provenance::RemappedVolume).context("cannot read the mapping of Docker's userns-remap")
     }
 
     /// `task`: [`Task::Measure`] or [`Task::Prepare`].
@@ -219,9 +271,10 @@ impl Couriers {
     pub fn write(
         &self,
         layout: &Layout<Place>,
+        provenance: Provenance,
         write: impl FnOnce(ChildStdin) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let (courier, input, output) = self.start(Task::Unpack, layout)?;
+        let (courier, input, output) = self.start(Task::Unpack(provenance), layout)?;
         let (written, answer) = (write(input), io::read_to_string(output));
         let confirmed = written.and_then(|()| {
             ensure!(answer? == DONE, "the copy is incomplete");
@@ -230,9 +283,10 @@ impl Couriers {
         courier.end(confirmed).with_context(|| format!("cannot write {}", layout.root))
     }
 
+    /// Makes an exact copy.
     pub fn copy(&self, from: &Place, to: &Place) -> anyhow::Result<()> {
-        self.write(&Layout::whole(to.clone()), |mut input| {
-            let (courier, _, mut output) = self.start(Task::Pack, &Layout::whole(from.clone()))?;
+        self.write(&Layout::whole(to.clone()), Provenance::Host, |mut input| {
+            let (courier, _, mut output) = self.start(Task::PackExactly, &Layout::whole(from.clone()))?;
             // Between two pipes it would use `splice`, which fails once the reader is done, even with nothing to copy.
             let copied = io::copy(&mut output as &mut dyn Read, &mut input);
             drop(output);
@@ -241,13 +295,9 @@ impl Couriers {
     }
 }
 
-fn spawn(
-    mut command: Command,
-    task: Task,
-    paths: &Layout<PathBuf>,
-) -> anyhow::Result<(Courier, ChildStdin, ChildStdout)> {
+fn spawn(mut command: Command, order: &Order) -> anyhow::Result<(Courier, ChildStdin, ChildStdout)> {
     let messages = tempfile::tempfile()?;
-    command.args(["compose", "courier"]).arg(serde_json::to_string(&(task, paths))?);
+    command.args(["compose", "courier"]).arg(serde_json::to_string(order)?);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(messages.try_clone()?).spawn()?;
     let (input, output) = child.stdin.take().zip(child.stdout.take()).expect("they are piped");
     Ok((Courier { child, messages }, input, output))

@@ -214,6 +214,9 @@ impl Stack<'_> {
         });
         let outflow = outflow.await?;
         outflow.check_room(self).await?;
+        if session.info.is_rootless() {
+            outflow.warn_of_unmapped_owners();
+        }
 
         let new = || {
             let (services, containers, volumes, aside, others) = Default::default();

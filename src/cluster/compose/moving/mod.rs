@@ -11,7 +11,7 @@
 //! | `session` | what both directions begin with |
 //! | `sources`, `inflow` | find and copy the data that move in |
 //! | `outflow` | copies those that move out |
-//! | `undo` | takes back a move in which no service has run |
+//! | `undo` | takes back a move in which no service has run, or abandons it |
 //! | `arrival`, `departure` | the steps of `up --from-docker` and of `down --to-docker` |
 //! | `changes` | which services an `up` moves, in either direction |
 

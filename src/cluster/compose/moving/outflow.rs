@@ -10,6 +10,7 @@ use lockstep_ext4::FileSystem;
 use lockstep_hypervisor::output::{print, progress_bar};
 
 use super::containers::{self, Containers};
+use super::copy::attributes::Provenance;
 use super::copy::drain::drain;
 use super::copy::walk::{Layout, Usage};
 use super::courier::{Couriers, Place, Task};
@@ -26,6 +27,7 @@ pub struct Outflow {
     layouts: Layouts,
     /// What Docker has now, in each place that is inside no other.
     older: BTreeMap<Place, Usage>,
+    provenance: Provenance,
 }
 
 fn is_inside(place: &Place, outer: &Place) -> bool {
@@ -107,7 +109,18 @@ impl Outflow {
             places.iter().filter(|place| places.iter().filter(|outer| is_inside(place, outer)).count() == 1);
         let measured =
             |&place: &&Place| Ok((place.clone(), couriers.measure(Task::Prepare, &Layout::whole(place.clone()))?));
-        Ok(Outflow { older: outermost.map(measured).collect::<anyhow::Result<_>>()?, layouts })
+        let older = outermost.map(measured).collect::<anyhow::Result<_>>()?;
+        Ok(Outflow { older, layouts, provenance: couriers.provenance_of_volumes()? })
+    }
+
+    /// No process of a rootless engine can give a file to another user of the host, or even tell which that is.
+    pub fn warn_of_unmapped_owners(&self) {
+        for (place, path) in self.older.iter().filter_map(|(place, usage)| Some((place, usage.of_nobody.as_ref()?))) {
+            note!(
+                "warning: files of {place} that the rootless engine sees as `nobody`'s, such as ./{path}, will belong \
+                 to its `nobody`, also in the older copy"
+            );
+        }
     }
 
     pub fn volumes(&self) -> impl Iterator<Item = &String> {
@@ -189,8 +202,10 @@ impl Outflow {
     pub async fn copy(&self, stack: &Stack<'_>, session: &Session) -> anyhow::Result<()> {
         self.for_each_volume(stack, async |volume, mut system, bytes| {
             let (layout, bar) = (self.layouts[volume].clone(), progress_bar(bytes));
+            let provenance = self.provenance.clone();
             let copied = session.ask(move |_, couriers| {
-                let written = couriers.write(&layout, |input| drain(&mut system, input, &|bytes| bar.inc(bytes)));
+                let written =
+                    couriers.write(&layout, provenance, |input| drain(&mut system, input, &|bytes| bar.inc(bytes)));
                 bar.finish_and_clear();
                 written
             });

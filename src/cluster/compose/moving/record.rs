@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::bail;
+use anyhow::{anyhow, bail};
+use lockstep_store::catalogue::Catalogue;
 use serde::{Deserialize, Serialize};
 
 use super::containers::{self, Parked};
@@ -53,6 +54,24 @@ impl Move {
     /// Whether lockstep has the current data of its services.
     pub fn has_arrived(&self) -> bool {
         matches!(self.phase, Phase::Starting | Phase::Moved)
+    }
+
+    /// The advice for an unfinished move that can go neither on nor back.
+    pub fn last_resort(&self) -> String {
+        format!("Only if Docker on `{}` is lost: {COMPOSE} abandon-move", self.engine)
+    }
+
+    /// The error for a move out whose last steps are missing.
+    pub fn unfinished_departure(&self, project: &str) -> anyhow::Error {
+        anyhow!("the move of `{project}` to Docker is not finished: {COMPOSE} down --to-docker. {}", self.last_resort())
+    }
+
+    /// The names of the volumes that it has completed, and on which no service has run.
+    pub fn complete_copies(&self, catalogue: &Catalogue) -> Vec<String> {
+        let is_copy = |(name, number): &(&String, &Option<u64>)| {
+            self.phase == Phase::Stopping && catalogue.volumes.get(*name).is_some_and(|it| Some(it.number) == **number)
+        };
+        self.volumes.iter().filter(is_copy).map(|(name, _)| name.clone()).collect()
     }
 
     /// It and the others as one.
@@ -108,9 +127,10 @@ impl Stack<'_> {
         match record.phase {
             Phase::Drafting | Phase::Stopping => bail!(
                 "the move of `{name}` from Docker is not finished, so Docker has its data. To go on: {COMPOSE} up -d \
-                 --from-docker. To go back: {COMPOSE} down --to-docker"
+                 --from-docker. To go back: {COMPOSE} down --to-docker. {}",
+                record.last_resort()
             ),
-            Phase::Left { .. } => bail!("the move of `{name}` to Docker is not finished: {COMPOSE} down --to-docker"),
+            Phase::Left { .. } => Err(record.unfinished_departure(name)),
             Phase::Starting => {
                 self.forget_in_docker(|service| record.services.contains(service)).await?;
                 self.record_move(&Move { phase: Phase::Moved, ..record.joined() }).await
@@ -131,10 +151,7 @@ impl Stack<'_> {
                 containers::unbar(engine, &own.containers)
             });
             let is_barred = !unbarred.await.is_ok_and(|count| count > 0);
-            let commands = Vec::from_iter(record.containers.iter().flat_map(|it| it.restoring_commands(is_barred)));
-            if !commands.is_empty() {
-                note!("to let Docker's containers start as before, with their older data: {}", commands.join("; "));
-            }
+            containers::print_restoring_commands(&record.containers, is_barred);
         }
         self.remove_move(&record).await
     }
@@ -142,11 +159,7 @@ impl Stack<'_> {
     /// Deletes the volumes that a move has made.
     pub(super) async fn discard_copies(&self, record: &Move) -> anyhow::Result<()> {
         let catalogue = crate::compose::inventory::Inventory::take(self).await?.catalogue;
-        let is_copy = |(name, number): &(&String, &Option<u64>)| {
-            record.phase == Phase::Stopping
-                && catalogue.volumes.get(*name).is_some_and(|it| Some(it.number) == **number)
-        };
-        let named = record.volumes.iter().filter(is_copy).map(|(name, _)| name.clone());
+        let named = record.complete_copies(&catalogue);
         self.delete_volumes(&record.volumes.keys().map(|name| staged_name(name)).chain(named).collect()).await
     }
 }

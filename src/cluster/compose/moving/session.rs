@@ -10,7 +10,6 @@ use super::courier::{Couriers, Dismissal};
 use super::record::Move;
 use crate::compose::docker::{Engine, Info};
 use crate::compose::origin::on_a_thread;
-use crate::local_system::invocation::COMPOSE;
 use crate::operations::volumes::data_directory;
 
 pub struct Session {
@@ -47,9 +46,10 @@ impl Session {
         ensure!(
             record.engine == self.info.name,
             "a move of this project with the Docker Engine of `{}` is not finished, and this is that of `{}`. Go on \
-             there. If that engine is lost, this gives the move up: {COMPOSE} down --volumes",
+             there. {}",
             record.engine,
-            self.info.name
+            self.info.name,
+            record.last_resort()
         );
         Ok(())
     }

@@ -286,7 +286,10 @@ impl<'a> Settings<'a> {
         let runs_without = has_same_size && old.len() == program.containers.len();
         let remedy = match features::check_all(&view, &[feature]) {
             Err(lack) => lack.to_string(),
-            Ok(()) if runs_without && !is_recreated => format!("{COMPOSE} up -d --force-recreate"),
+            Ok(()) if runs_without && !is_recreated => {
+                let services = String::from_iter(program.containers.iter().map(|it| format!(" {}", it.name)));
+                format!("{COMPOSE} up -d --force-recreate{services}")
+            }
             Ok(()) => return Ok(()),
         };
         note!("in `{}`, {effect} ({remedy})", self.vm);

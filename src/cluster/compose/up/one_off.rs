@@ -385,11 +385,14 @@ impl<'a> OneOff<'a> {
         if !self.may_have_vm.get() {
             return Ok(());
         }
-        let removed = runtime()?.block_on(async {
-            let stack = self.stack().await?;
-            if self.owns_vm(&stack)? == Some(true) { stack.remove(&self.vm, GRACE).await } else { Ok(()) }
-        });
-        removed.with_context(|| format!("`{}` is left behind: {COMPOSE} up --remove-orphans", self.vm))
+        runtime()?.block_on(async {
+            let stack = self.stack().await.with_context(|| format!("the VM `{}` may be left behind", self.vm))?;
+            if self.owns_vm(&stack)? != Some(true) {
+                return Ok(());
+            }
+            let removed = stack.remove(&self.vm, GRACE).await;
+            removed.with_context(|| format!("`{}` is left behind: {}", self.vm, stack.command("rm --force", &self.vm)))
+        })
     }
 }
 

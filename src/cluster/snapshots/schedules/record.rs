@@ -54,6 +54,8 @@ pub(crate) struct Progress {
     pub last: Option<String>,
     pub failure: Option<Failure>,
     pub retention_failure: Option<Failure>,
+    /// Whether retention has deleted backups, and has failed to prune their data.
+    pub needs_prune: bool,
     /// Of the repository's present credentials.
     pub trial: Option<Trial>,
     pub predecessors: Predecessors,

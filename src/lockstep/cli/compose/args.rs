@@ -95,6 +95,10 @@ pub(super) enum Command {
         #[command(flatten)]
         stopped: Stopped,
     },
+    /// End an unfinished move from or to a Docker Engine that is lost
+    ///
+    /// It deletes only the incomplete copies that the move has made. Other services and their volumes stay as they are.
+    AbandonMove,
     /// List the services that run, with their protection and their health
     Ps {
         /// Also list those that have ended or never run
@@ -457,6 +461,7 @@ impl Command {
         let is_for_vms = matches!(
             self,
             Down { to_docker: false, .. }
+                | AbandonMove
                 | Ps { .. }
                 | Logs { .. }
                 | Exec { .. }
@@ -491,6 +496,7 @@ impl Command {
             Command::Cp(copy) => copy.in_guest().into_iter().map(|(service, _)| service).collect(),
             Command::Port { service, .. } => vec![service.clone()],
             Command::Config { .. }
+            | Command::AbandonMove
             | Command::Check { .. }
             | Command::Backup { .. }
             | Command::Restore { .. }

@@ -169,6 +169,7 @@ async fn operate(stack: &Stack<'_>, command: Command) -> anyhow::Result<()> {
             (options.deletes_volumes, options.removes_orphans) = (volumes, remove_orphans);
             interruptible(stack.down(&options)).await
         }
+        Command::AbandonMove => interruptible(stack.abandon_move()).await,
         Command::Ps { all, quiet, only_services, format, .. } => {
             let mut listed = stack.list(&services).await?;
             let of_project = listed.first().map(|it| (it.project.clone(), it.backup_problems.clone()));

@@ -56,3 +56,15 @@ pub fn a_restore_locks_the_repository_if_it_can(site: &Site) {
     site.shell("mount --bind -o ro repository repository");
     restore(&|| ());
 }
+
+pub fn an_empty_lock_file_does_not_keep_a_dead_lock_alive(site: &Site) {
+    site.shell("mkdir -p repository/locks; touch repository/locks/$(echo interrupted | sha256sum | cut -c -64)");
+    add_dead_lock(site);
+    site.back_up(label("db", "1", 10));
+    has_locks(site, 1);
+
+    site.serve_append_only();
+    add_dead_lock(site);
+    site.back_up(label("db", "1", 20));
+    has_locks(site, 1);
+}

@@ -51,8 +51,10 @@ tests! {
     files::a_snapshot_that_cannot_be_read_fails_its_backup,
     files::every_kind_of_file_and_volume_comes_back,
     locks::a_restore_locks_the_repository_if_it_can,
+    locks::an_empty_lock_file_does_not_keep_a_dead_lock_alive,
     locks::only_old_locks_are_removed,
     retention::a_plain_forget_keeps_a_whole_backup_of_each_owner,
+    retention::an_append_only_server_gets_nothing_from_retention,
     retention::backups_of_release_0_7_are_found_kept_and_read,
     retention::incomplete_backups_expire_and_those_of_others_stay,
     retention::the_last_backup_of_a_replaced_volume_and_a_pinned_one_stay,
@@ -89,7 +91,7 @@ fn label(vm: &str, cluster: &str, time: u64) -> Label {
 /// It keeps only the last backup.
 fn retention(newest: &Label) -> Retention {
     let (check, pinned) = (Check::default(), BTreeSet::new());
-    Retention { newest: newest.clone(), schedule: schedule(), check, pinned, is_retry: false }
+    Retention { newest: newest.clone(), schedule: schedule(), check, pinned, needs_prune: false }
 }
 
 #[track_caller]
@@ -116,6 +118,16 @@ impl Site {
         let script = format!("unset RESTIC_HOST RESTIC_PASSWORD_COMMAND; set -a; . ./env; set +a; {script}");
         let output = Command::new("bash").args(["-ec", &script]).current_dir(&self.0).output().unwrap();
         assert!(output.status.success(), "{script}: {output:?}");
+    }
+
+    /// From now on, the repository is reached through a REST server that deletes only locks.
+    fn serve_append_only(&self) {
+        self.shell(
+            "ip link set lo up
+            rclone serve restic --config /dev/null --append-only --addr 127.0.0.1:8000 repository &>rclone.log &
+            until curl -fs --noproxy '*' 127.0.0.1:8000/config >/dev/null; do kill -0 $!; sleep 0.1; done
+            echo RESTIC_REPOSITORY=rest:http://127.0.0.1:8000/ >>env",
+        );
     }
 
     fn repository(&self) -> Repository {
@@ -158,6 +170,6 @@ impl Site {
     }
 
     fn apply(&self, retention: &Retention) -> anyhow::Result<()> {
-        retention.apply(&self.repository(), layout::list(&self.repository())?)
+        retention.clone().apply(&self.repository(), layout::list(&self.repository())?)
     }
 }

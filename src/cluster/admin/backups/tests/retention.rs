@@ -32,6 +32,29 @@ pub fn a_plain_forget_keeps_a_whole_backup_of_each_owner(site: &Site) {
     assert_eq!(site.times(), [DAY + 9, 2 * DAY + 1, 2 * DAY + 9]);
 }
 
+pub fn an_append_only_server_gets_nothing_from_retention(site: &Site) {
+    const FILES: &str = "find repository/data repository/index -type f | sort";
+    // The pack of this backup has data that the next one needs, and others, so a prune would repack it.
+    let (mut upload, older) = (site.upload(), label("db", "1", 10));
+    site.shell("seq 100000 >disk; seq 500000 600000 >other");
+    ["disk", "other"].into_iter().for_each(|name| _ = upload.add_disk(name, site.device(name)));
+    upload.save(&site.repository(), &older).unwrap();
+    site.commit(&older, BTreeMap::new());
+    let mut retention = retention(&site.back_up(label("db", "1", 20)));
+    let mut apply = || retention.apply(&site.repository(), layout::list(&site.repository())?);
+
+    site.serve_append_only();
+    site.shell(&format!("{FILES} >before"));
+    fails_with(apply(), "403");
+    assert_eq!(site.times(), [10, 20]);
+    site.shell(&format!("{FILES} | diff before -"));
+
+    // The owner deletes the backup. That says nothing about what the hosts may do.
+    site.shell("restic --repo repository forget --keep-last 1");
+    apply().unwrap();
+    site.shell(&format!("{FILES} | diff before -"));
+}
+
 pub fn backups_of_release_0_7_are_found_kept_and_read(site: &Site) {
     site.shell(&format!(
         "tar -xJf {PROJECT}/tests/released/9fa6be12.tar.xz --strip-components 3 ./cluster/srv

@@ -35,6 +35,8 @@ pub struct Packer<W: Write> {
     drafts: BTreeMap<Identity, Draft>,
     links: BTreeMap<Identity, u64>,
     buffer: Vec<u8>,
+    /// Chooses the extended attributes by their names.
+    is_sent: fn(&[u8]) -> bool,
 }
 
 fn identity(found: &Metadata) -> Identity {
@@ -62,8 +64,15 @@ fn read_chunk<'a>(file: &File, found: &Metadata, at: u64, to: &'a mut [u8]) -> i
 }
 
 impl<W: Write> Packer<W> {
+    /// Sends what a volume can keep.
     pub fn new(to: W) -> Self {
-        Packer { to: Writer::new(to), drafts: BTreeMap::new(), links: BTreeMap::new(), buffer: vec![0; CHUNK_BYTES] }
+        let (drafts, links) = Default::default();
+        Packer { to: Writer::new(to), drafts, links, buffer: vec![0; CHUNK_BYTES], is_sent: extended::is_kept }
+    }
+
+    /// Also sends access control lists, security labels and the attributes of overlays.
+    pub fn exact(to: W) -> Self {
+        Packer { is_sent: |_| true, ..Packer::new(to) }
     }
 
     /// Sends the contents of files that may change meanwhile.
@@ -127,7 +136,7 @@ impl<W: Write> Packer<W> {
         };
         let ns = |seconds: i64, ns: i64| seconds.saturating_mul(1_000_000_000).saturating_add(ns);
         // The root may be a link to a directory.
-        let extended = extended::of_host(&if found.is_dir() { path.join(".") } else { path.into() })?;
+        let extended = extended::of_host_if(&if found.is_dir() { path.join(".") } else { path.into() }, self.is_sent)?;
         self.to.record(Record::Node(Node {
             name: name.into(),
             kind,

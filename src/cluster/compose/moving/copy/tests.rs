@@ -5,8 +5,10 @@ use std::process::Command;
 use lockstep_ext4::FileSystem;
 use tempfile::TempDir;
 
+use super::attributes::Provenance;
 use super::drain::drain;
 use super::fill::Filler;
+use super::ids::IdMaps;
 use super::pack::Packer;
 use super::stream::{Kind, Node, Record, Writer};
 use super::unpack::unpack;
@@ -41,6 +43,16 @@ impl Place {
 
     /// Copies through a file system. `changes` are made after the drafts. Returns the bytes of the stream.
     fn copy(&self, from: &Layout<PathBuf>, changes: &str, to: &Layout<PathBuf>) -> usize {
+        self.copy_as(&Provenance::Volume, from, changes, to).unwrap()
+    }
+
+    fn copy_as(
+        &self,
+        provenance: &Provenance,
+        from: &Layout<PathBuf>,
+        changes: &str,
+        to: &Layout<PathBuf>,
+    ) -> anyhow::Result<usize> {
         let (mut stream, mut back) = (Vec::new(), Vec::new());
         let mut packer = Packer::new(&mut stream);
         packer.drafts(from).unwrap();
@@ -53,10 +65,20 @@ impl Place {
             filler.drafts(&drop).and_then(|()| filler.tree(&drop))
         };
         Image::with(&image, fill).unwrap();
-        self.shell("e2fsck -fn image");
+        self.shell("e2fsck -fn image; rm image");
         drain(&mut FileSystem::mount(Device::of_file(image).unwrap(), true).unwrap(), &mut back, &drop).unwrap();
-        unpack(&back[..], to).unwrap();
-        stream.len()
+        unpack(&back[..], to, provenance).map(|()| stream.len())
+    }
+
+    fn set_aside(&self, from: &str, to: &str) {
+        let mut stream = Vec::new();
+        Packer::exact(&mut stream).tree(&self.layout(from)).unwrap();
+        unpack(&stream[..], &self.layout(to), &Provenance::Host).unwrap();
+    }
+
+    /// The owners, modes and access control lists of the files in a directory.
+    fn rights(&self, name: &str) -> String {
+        self.shell(&format!("cd {name}; find . ! -type l | sort | xargs getfacl --numeric"))
     }
 }
 
@@ -123,8 +145,83 @@ fn a_damaged_volume_writes_nothing_outside_of_its_directory() {
             writer.record(record).unwrap();
         }
         drop(writer);
-        let error = unpack(&stream[..], &place.layout("back")).unwrap_err();
+        let error = unpack(&stream[..], &place.layout("back"), &Provenance::Volume).unwrap_err();
         assert!(error.to_string().contains("the volume is damaged"), "{names:?}: {error:#}");
         assert_eq!(place.shell("ls"), "back\n");
+    }
+}
+
+/// `data` has files with and without access control lists, in a directory that gives new files one.
+const WITH_ACLS: &str =
+    "mkdir -p data/inner; cd data; touch plain secret inner/plain; chmod 640 plain; chmod 600 secret
+    mkfifo -m 600 pipe; setfacl -m u:1234:rw secret pipe; setfacl -m g:77:rx,d:g:77:r . inner; cd ..";
+
+#[test]
+fn a_copy_that_is_set_aside_has_exactly_the_rights_of_its_original() {
+    let place = Place::with(&format!("{WITH_ACLS}; setfacl -k data; setfacl -m d:u:4321:rwx .; mkdir aside"));
+    let (name, flags) = ("user.overlay.opaque", rustix::fs::XattrFlags::empty());
+    rustix::fs::setxattr(place.layout("data/inner").root, name, b"y", flags).unwrap();
+    place.set_aside("data", "aside");
+    assert_eq!(place.rights("aside"), place.rights("data"));
+    assert_eq!(rustix::fs::getxattr(place.layout("aside/inner").root, name, &mut [0u8; 8]), Ok(1));
+}
+
+#[test]
+fn a_group_gains_no_rights_where_access_control_lists_cannot_be_kept() {
+    let place = Place::with(&format!("{WITH_ACLS}; mkdir aside"));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
+            place.shell("mount --make-rprivate /; mount -t ramfs none aside");
+            place.set_aside("data", "aside");
+            assert_eq!(place.shell("stat -c %a data/secret aside/secret aside/plain"), "660\n600\n640\n");
+        });
+    });
+}
+
+#[test]
+fn files_that_return_from_a_volume_keep_their_access_control_lists() {
+    let place = Place::with(&format!("{WITH_ACLS}; cp -a data guest"));
+    let (before, data) = (place.rights("data"), place.layout("data"));
+    place.copy(&place.layout("guest"), "echo new >guest/secret", &data);
+    assert_eq!(place.rights("data"), before);
+
+    // As in Docker, a new file inherits a list, and a new mode changes the mask.
+    place.copy(&place.layout("guest"), "touch guest/new; chmod 644 guest/new; chmod 640 guest/secret", &data);
+    let lists = place.shell("getfacl --numeric --omit-header --no-effective data/new data/secret | xargs");
+    let secret = "user::rw- user:1234:rw- group::--- mask::r-- other::---\n";
+    assert!(lists.contains("group:77:r--") && lists.ends_with(secret), "{lists}");
+}
+
+#[test]
+fn remapped_files_get_their_owners_back_and_no_privileges_on_the_host() {
+    let place = Place::with(
+        "mkdir -p guest/new data; touch data/mine data/given data/root guest/mine guest/given guest/root guest/ping
+         chown 200000:200000 data; chown 1000:200005 data/mine; chown 1000:1000 data/given; cd guest
+         chown 65534:5 mine; chown 7:8 given; chown 65534:65534 root new; chmod 644 *; chmod 6755 root; chmod 755 . new",
+    );
+    let (guest, data) = (place.layout("guest"), place.layout("data"));
+    // CAP_NET_RAW, in revision 2.
+    let capability = [0x0200_0001u32, 1 << 13, 0, 0, 0].map(u32::to_le_bytes).concat();
+    rustix::fs::setxattr(guest.root.join("ping"), "security.capability", &capability, rustix::fs::XattrFlags::empty())
+        .unwrap();
+    let map = || "0 200000 65536\n".parse().unwrap();
+    let remapped = Provenance::RemappedVolume(IdMaps { users: map(), groups: map() });
+    place.copy_as(&remapped, &guest, "", &data).unwrap();
+    assert_eq!(
+        place.shell("cd data; stat -c '%n %u:%g %a' . given mine new root"),
+        ". 200000:200000 755\ngiven 200007:200008 644\nmine 1000:200005 644\nnew 265534:265534 755\nroot 0:0 755\n"
+    );
+    let confined = [0x0300_0001u32, 1 << 13, 0, 0, 0, 200_000].map(u32::to_le_bytes).concat();
+    assert_eq!(
+        lockstep_image::extended::of_host(&data.root.join("ping")).unwrap()[&b"security.capability"[..]],
+        confined
+    );
+
+    for (change, why) in
+        [("mknod guest/null c 1 3", "is a device"), ("rm guest/null; chown 70000 guest/mine", "ID 70000")]
+    {
+        let error = place.copy_as(&remapped, &guest, change, &data).unwrap_err();
+        assert!(format!("{error:#}").contains(why), "{error:#}");
     }
 }

@@ -8,14 +8,14 @@ use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt, lchown, symlink};
+use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use lockstep_ext4::LOST_AND_FOUND;
-use lockstep_image::extended;
-use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags, makedev};
+use rustix::fs::{CWD, FileType, Mode, makedev};
 
+use super::attributes::{Attributes, Provenance};
 use super::stream::{Kind, Node, Reader, Record};
 use super::walk::Layout;
 
@@ -31,15 +31,21 @@ struct Open {
 struct Unpacker<'a, R> {
     layout: &'a Layout<PathBuf>,
     from: Reader<R>,
+    attributes: Attributes<'a>,
     /// A file's name until it is complete.
     partial: String,
     links: BTreeMap<u64, PathBuf>,
     unvisited: BTreeMap<PathBuf, PathBuf>,
 }
 
-pub fn unpack(from: impl Read, layout: &Layout<PathBuf>) -> anyhow::Result<()> {
+pub fn unpack(from: impl Read, layout: &Layout<PathBuf>, provenance: &Provenance) -> anyhow::Result<()> {
     let (from, partial) = (Reader::new(from), format!(".lockstep-{:016x}", getrandom::u64()?));
-    let mut unpacker = Unpacker { layout, from, partial, links: BTreeMap::new(), unvisited: layout.grafts.clone() };
+    let (attributes, unvisited) = (Attributes::new(provenance), layout.grafts.clone());
+    let mut unpacker = Unpacker { layout, from, attributes, partial, links: BTreeMap::new(), unvisited };
+    if let Provenance::Host = provenance {
+        // Directories get their modes last. Until then, the copy must not show what the original hides.
+        fs::set_permissions(&layout.root, Permissions::from_mode(0o700))?;
+    }
     let Record::Node(node) = unpacker.from.record()? else { bail!("the copy has no root") };
     let (inner, path) = (PathBuf::new(), Some(layout.root.canonicalize()?));
     let mut open = vec![Open { inner, path, node, names: BTreeSet::new() }];
@@ -91,6 +97,7 @@ impl<R: Read> Unpacker<'_, R> {
                     // If it stays, the next call says so.
                     let _ = fs::remove_file(path);
                     fs::create_dir(path)?;
+                    self.attributes.claim(path, &node)?;
                 }
                 return Ok(Some(Open { inner: inner.into(), path, node, names: BTreeSet::new() }));
             }
@@ -102,8 +109,9 @@ impl<R: Read> Unpacker<'_, R> {
         let partial = path.with_file_name(&self.partial);
         match record {
             Record::Node(node) => {
+                self.attributes.check_kind(&node.kind)?;
                 self.make(&partial, &node.kind)?;
-                set_attributes(&partial, inner, &node)?;
+                self.attributes.set(&partial, &path, inner, &node)?;
                 self.links.extend(node.link.map(|link| (link, path.clone())));
             }
             Record::Link { link, .. } => {
@@ -147,13 +155,10 @@ impl<R: Read> Unpacker<'_, R> {
         }
     }
 
-    fn close(&self, Open { inner, path, node, names }: &Open) -> anyhow::Result<()> {
+    fn close(&mut self, Open { inner, path, node, names }: &Open) -> anyhow::Result<()> {
         let Some(path) = path else { return Ok(()) };
         self.prune(inner, path, names)?;
-        for name in extended::of_host(path)?.keys().filter(|name| node.extended.iter().all(|it| it.0 != **name)) {
-            rustix::fs::lremovexattr(path, &name[..])?;
-        }
-        set_attributes(path, inner, node)
+        self.attributes.set(path, path, inner, node)
     }
 
     /// Removes all but these names from a directory.
@@ -167,22 +172,4 @@ impl<R: Read> Unpacker<'_, R> {
         }
         Ok(())
     }
-}
-
-/// A new owner clears the set-ID bits and the capabilities, so it comes first.
-fn set_attributes(path: &Path, inner: &Path, node: &Node) -> anyhow::Result<()> {
-    lchown(path, Some(node.uid), Some(node.gid))?;
-    for (name, value) in node.extended.iter().filter(|(name, _)| extended::is_kept(name)) {
-        // A file system without them must not keep the project from leaving.
-        if let Err(error) = rustix::fs::lsetxattr(path, &name[..], value, XattrFlags::empty()) {
-            ensure!([rustix::io::Errno::NOTSUP, rustix::io::Errno::PERM].contains(&error), error);
-            note!("warning: {inner:?} loses its attribute {:?}: {error}", String::from_utf8_lossy(name));
-        }
-    }
-    if !matches!(node.kind, Kind::Symlink(_)) {
-        fs::set_permissions(path, Permissions::from_mode(node.permissions.into()))?;
-    }
-    let time = |ns: i64| Timespec { tv_sec: ns.div_euclid(1_000_000_000), tv_nsec: ns.rem_euclid(1_000_000_000) };
-    let times = Timestamps { last_access: time(node.accessed_ns), last_modification: time(node.modified_ns) };
-    Ok(rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }

@@ -13,6 +13,8 @@ use nix::libc;
 use rustix::fs::{SeekFrom, seek};
 use serde::{Deserialize, Serialize};
 
+use super::ids::NOBODY;
+
 /// So many names describe a directory to the user.
 const MAX_NAMES: usize = 4;
 
@@ -150,6 +152,8 @@ pub struct Usage {
     pub names: Vec<String>,
     /// A file that has an access control list.
     pub with_acl: Option<String>,
+    /// A file whose owner or group is `nobody`, which in a user namespace may stand for any ID outside of it.
+    pub of_nobody: Option<String>,
     /// The root's file system, and the bytes that are free there.
     pub device: u64,
     pub free_bytes: u64,
@@ -162,6 +166,9 @@ pub fn measure(layout: &Layout<PathBuf>) -> anyhow::Result<Usage> {
         let shown = || inner.to_string_lossy().replace(char::is_control, "?");
         if usage.with_acl.is_none() && has_acl(path) {
             usage.with_acl = Some(shown());
+        }
+        if usage.of_nobody.is_none() && [found.uid(), found.gid()].contains(&NOBODY) {
+            usage.of_nobody = Some(shown());
         }
         if found.is_file() && (found.nlink() == 1 || linked.insert((found.dev(), found.ino()))) {
             usage.bytes = usage.bytes.saturating_add(found.len());
