@@ -76,6 +76,8 @@ pub struct ChainVolume {
 
 enum Wishes {
     One(Wish),
+    /// A stable change that may use the headroom of full nodes.
+    Reserved(Change),
     InOrder(Vec<Change>),
 }
 
@@ -90,12 +92,14 @@ struct Waiting {
     answer: oneshot::Sender<io::Result<Bytes>>,
     /// The nodes that cannot read what it asks for.
     unreadable_on: BTreeSet<NodeId>,
+    /// See [`Wishes::Reserved`].
+    is_reserved: bool,
     _window: Option<OwnedSemaphorePermit>,
 }
 
 impl Waiting {
     fn new(answer: oneshot::Sender<io::Result<Bytes>>, window: Option<OwnedSemaphorePermit>) -> Self {
-        Waiting { answer, unreadable_on: BTreeSet::new(), _window: window }
+        Waiting { answer, unreadable_on: BTreeSet::new(), is_reserved: false, _window: window }
     }
 }
 
@@ -231,6 +235,16 @@ impl ChainVolume {
     pub async fn log_mark(&self) -> io::Result<Option<LogMark>> {
         let question = Wish::Read { at: LogMark::QUESTION, length: 0, consistency: Consistency::Strong };
         Ok(LogMark::decode(&self.ask(question, 1).await?))
+    }
+
+    /// Makes a write stable that may use the headroom of full nodes, as promised writes do. It is for the metadata with
+    /// which a file system frees space. Unlike those writes, it fails once that headroom is used up.
+    pub async fn write_to_reserve(&self, at: u64, mut data: Bytes) -> io::Result<()> {
+        for (at, length) in parts(at, data.len() as u64) {
+            let change = Change::Write { at, data: data.split_to(length as usize) };
+            self.ask_for(Wishes::Reserved(change), length).await?;
+        }
+        Ok(())
     }
 
     fn ended(&self) -> io::Error {
@@ -391,11 +405,15 @@ impl Task {
                 ask = asks.recv() => match ask {
                     Some(Ask { wishes, answer, window }) => {
                         self.learn_growth(&mut actions);
+                        let is_reserved = matches!(wishes, Wishes::Reserved(_));
                         let id = match wishes {
+                            Wishes::Reserved(change) => {
+                                self.client.ask(boot_clock_ns(), Wish::Change { change, stable: true }, &mut actions)
+                            }
                             Wishes::One(wish) => self.client.ask(boot_clock_ns(), wish, &mut actions),
                             Wishes::InOrder(changes) => self.client.ask_in_order(boot_clock_ns(), changes, &mut actions),
                         };
-                        self.waiting.insert(id, Waiting::new(answer, Some(window)));
+                        self.waiting.insert(id, Waiting { is_reserved, ..Waiting::new(answer, Some(window)) });
                     }
                     None => is_open = false,
                 },
@@ -556,7 +574,8 @@ impl Task {
             NodeConnection::relayed_to(relay.map(|_| node), address, caller, received, |_| false)
         });
         self.retries.on_send(&request);
-        let is_promised = self.client.is_in_series(request.id);
+        let is_reserved = self.waiting.get(&request.id).is_some_and(|waiting| waiting.is_reserved);
+        let is_promised = is_reserved || self.client.is_in_series(request.id);
         link.send(Outgoing::Now((request, is_promised, *self.log_mark.borrow())));
     }
 }

@@ -1,9 +1,9 @@
 //! Connections between hosts, and how servers [`accept`] them, and the [`timer`]s of their pings.
 //!
 //! Both sides prove by a certificate that they belong to the same site, and which [`Role`]s they have there. A
-//! [`Service`] says which role its server has, and which roles may connect. Connections that do not leave this host
-//! are plain text: whoever can read them can also read the memory of the processes. There the kernel says who the
-//! client's user is, and a [`Stranger`] needs keys too. At the host's other addresses, both show their certificates first.
+//! [`Service`] says which role its server has, and which roles may connect. Connections to a loopback address
+//! are plain text. There the kernel says who the client's user is, and a [`Stranger`] needs keys too. At the host's other
+//! addresses, which a cluster uses, its own processes encrypt too: a container in the host's network reads their packets.
 //!
 //! A process has one identity, because it has one set of [`Keys`]: a file with its private key, its certificate and the
 //! certificate of the site's authority. A new version of the file is used for the next connection. The members of a
@@ -29,7 +29,6 @@ mod tls;
 #[cfg(feature = "tls")]
 mod tls;
 
-mod duplex;
 mod key_file;
 mod keys;
 mod local;

@@ -40,8 +40,8 @@ pub enum Stranger {
     /// The kernel knows no user, usually because the client has closed its socket.
     #[error("permission denied: the client's user is not known")]
     Unknown,
-    /// It is on another host.
-    #[error("permission denied: a client on another host needs keys")]
+    /// It is on another host, or has called an address that other hosts reach too.
+    #[error("permission denied: a client needs keys, except at a loopback address")]
     Remote,
 }
 
@@ -52,7 +52,8 @@ pub enum Stranger {
 pub fn check_peer(connection: &impl AsFd) -> Result<(), Stranger> {
     let connection = TcpStream::from(connection.as_fd().try_clone_to_owned().map_err(|_| Stranger::Unknown)?);
     let (Ok(own), Ok(peer)) = (connection.local_addr(), connection.peer_addr()) else { return Err(Stranger::Unknown) };
-    if !is_loopback(peer) {
+    // A client can choose a loopback address as its own. That must not spare it the keys at another address.
+    if !is_loopback(peer) || !is_loopback(own) {
         return if crate::settings().insecure_plaintext { Ok(()) } else { Err(Stranger::Remote) };
     }
     // After a reset, the same ports may belong to somebody else's new connection.

@@ -15,10 +15,6 @@ pub fn socket(connection: &mut TlsStream) -> &mut TcpStream {
     connection
 }
 
-pub fn is_direct(_: &TlsStream) -> bool {
-    false
-}
-
 pub fn defer(_: &mut TlsStream, _: Deferral) {}
 
 pub fn peer_has(_: &TlsStream, _: Role) -> bool {

@@ -9,11 +9,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 use crate::deferral::Deferral;
-use crate::duplex::Duplex;
 use crate::tls::{self, Handshake, TlsStream};
 use crate::{Role, Service, Stranger};
 
-/// A connection: plain text on this host, and TLS to others.
+/// A connection: plain text at a loopback address, and TLS at all others.
 pub struct Stream(State);
 
 enum State {
@@ -94,12 +93,6 @@ impl Stream {
         matches!((socket.local_addr(), socket.peer_addr()), (Ok(own), Ok(peer)) if own.ip() == peer.ip())
     }
 
-    /// Whether the peer has shown its certificate, and is certainly a process of this host and not behind a relay.
-    #[doc(hidden)]
-    pub fn is_peer_on_this_host(&self) -> bool {
-        matches!(&self.0, State::Tls(stream) if tls::is_direct(stream))
-    }
-
     /// Lets `deferral` decide when answers wake the reader, if the connection has checked certificates by now.
     #[doc(hidden)]
     pub fn defer_answers(&mut self, deferral: &Deferral) {
@@ -157,6 +150,10 @@ impl State {
         }
     }
 }
+
+trait Duplex: AsyncRead + AsyncWrite + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
 impl AsyncRead for Stream {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {

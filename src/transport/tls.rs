@@ -1,7 +1,6 @@
 //! TLS 1.3 with certificates on both sides.
 
 mod wire;
-mod within_host;
 
 use std::future::Future;
 use std::io::{self, IoSlice};
@@ -25,11 +24,11 @@ use rustls::{
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
+use tokio_rustls::server::FallibleAccept;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use self::wire::Wire;
 use crate::deferral::{self, Deferral};
-use crate::duplex::Duplex;
 use crate::pacing::Pacer;
 use crate::roster::{self, Roster};
 use crate::{Flaw, Role, Service, Stream, TrustError};
@@ -68,8 +67,6 @@ fn buffered(socket: TcpStream, service: Service) -> Socket {
 /// The keys of a process.
 pub struct Identity {
     client: TlsConnector,
-    /// The same, for a server [on this host](within_host).
-    near_client: TlsConnector,
     /// In the order of [`Service::ALL`].
     servers: Vec<TlsAcceptor>,
     roles: Vec<Role>,
@@ -149,17 +146,12 @@ impl Identity {
                 .with_single_cert(vec![own.clone()], key.clone_key())?;
             server.session_storage = Arc::new(NoServerSessionStorage {});
             server.send_tls13_tickets = 0;
-            server.alpn_protocols.extend(within_host::applies_to(service).then(|| within_host::PROTOCOL.to_vec()));
             Ok(Arc::new(server).into())
         };
         let servers = Service::ALL.into_iter().map(server).collect::<Result<_, _>>()?;
         let parsed = ParsedCertificate::try_from(&own)?;
         let roles = Role::ALL.into_iter().filter(|role| verify_server_name(&parsed, &server_name(*role)).is_ok());
-        let mut near_client = client.clone();
-        // etcd refuses a client none of whose protocols it knows.
-        near_client.alpn_protocols = vec![within_host::PROTOCOL.into(), b"http/1.1".into()];
-        let [client, near_client] = [client, near_client].map(|config| Arc::new(config).into());
-        Ok(Identity { client, near_client, servers, roles: roles.collect(), member: None })
+        Ok(Identity { client: Arc::new(client).into(), servers, roles: roles.collect(), member: None })
     }
 
     /// Whether it has a role that a client of this service needs.
@@ -169,11 +161,9 @@ impl Identity {
 
     /// Checks the server of a new connection, and shows it this process's certificate.
     pub async fn connect(&self, socket: TcpStream, service: Service) -> io::Result<Stream> {
-        let is_near = within_host::applies_to(service) && within_host::has_one_address(&socket);
-        let client = if is_near { &self.near_client } else { &self.client };
-        let connecting = client.connect(server_name(service.server()), buffered(socket, service));
+        let connecting = self.client.connect(server_name(service.server()), buffered(socket, service));
         match connecting.into_fallible().await {
-            Ok(stream) => TlsStream::open(stream.into(), self.roster_changes()).await.map(Stream::encrypted),
+            Ok(stream) => Ok(Stream::encrypted(TlsStream::new(stream.into(), self.roster_changes()))),
             Err((error, _)) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 Err(io::Error::new(error.kind(), TrustError::Closed))
             }
@@ -185,11 +175,7 @@ impl Identity {
     pub fn accept(&self, socket: TcpStream, service: Service) -> Stream {
         let place = Service::ALL.iter().position(|known| *known == service).expect("all services are there");
         let accepting = self.servers[place].accept(buffered(socket, service)).into_fallible();
-        let checked = self.roster_changes();
-        Stream::accepted(Handshake(Box::pin(async move {
-            let stream = accepting.await.map_err(|(error, socket)| refused(error, socket))?;
-            TlsStream::open(stream.into(), checked).await
-        })))
+        Stream::accepted(Handshake { accepting, checked: self.roster_changes() })
     }
 }
 
@@ -328,20 +314,25 @@ pub fn is_time_to_report() -> bool {
 }
 
 /// A client whose certificate is not checked yet.
-pub struct Handshake(Pin<Box<dyn Future<Output = io::Result<TlsStream>> + Send + Sync>>);
+pub struct Handshake {
+    accepting: FallibleAccept<Socket>,
+    /// Becomes [`TlsStream::checked`].
+    checked: Option<u64>,
+}
 
 impl Handshake {
     /// Goes on with the check.
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<TlsStream>> {
-        self.0.as_mut().poll(context)
+        Poll::Ready(match ready!(Pin::new(&mut self.accepting).poll(context)) {
+            Ok(stream) => Ok(TlsStream::new(stream.into(), self.checked)),
+            Err((error, socket)) => Err(refused(error, socket)),
+        })
     }
 }
 
-/// A connection whose certificates are checked.
+/// An encrypted connection whose certificates are checked.
 pub struct TlsStream {
     stream: tokio_rustls::TlsStream<Socket>,
-    /// It stays [within this host](within_host), so its data go straight to the socket.
-    is_plain: bool,
     /// Bytes that were encrypted for a write that still waits for the socket. See [`TlsStream::poll_sent`].
     taken: usize,
     /// Between the members of a roster: the [`roster::change_count`] at which the peer was last found there.
@@ -352,11 +343,6 @@ pub struct TlsStream {
 /// The socket of a connection.
 pub fn socket(connection: &mut TlsStream) -> &mut TcpStream {
     &mut connection.stream.get_mut().0.get_mut().socket
-}
-
-/// Whether both ends have found that no relay is between them.
-pub fn is_direct(connection: &TlsStream) -> bool {
-    connection.is_plain
 }
 
 pub fn defer(connection: &mut TlsStream, deferral: Deferral) {
@@ -371,15 +357,8 @@ pub fn peer_has(connection: &TlsStream, role: Role) -> bool {
 }
 
 impl TlsStream {
-    async fn open(mut stream: tokio_rustls::TlsStream<Socket>, checked: Option<u64>) -> io::Result<Self> {
-        let is_plain = within_host::negotiate(&mut stream).await;
-        let is_plain = is_plain.map_err(|error| named(error, &stream.get_ref().0.get_ref().socket))?;
-        Ok(TlsStream { stream, is_plain, taken: 0, checked, pacer: Pacer::default() })
-    }
-
-    /// What the data pass through.
-    fn carrier(&mut self) -> Pin<&mut dyn Duplex> {
-        if self.is_plain { Pin::new(self.stream.get_mut().0) } else { Pin::new(&mut self.stream) }
+    fn new(stream: tokio_rustls::TlsStream<Socket>, checked: Option<u64>) -> Self {
+        TlsStream { stream, taken: 0, checked, pacer: Pacer::default() }
     }
 
     /// Fails if the peer was removed from the roster. Nothing is read from it or written to it after that.
@@ -406,13 +385,13 @@ impl TlsStream {
     fn poll_sent(
         &mut self,
         context: &mut Context<'_>,
-        write: impl FnOnce(Pin<&mut dyn Duplex>, &mut Context<'_>) -> Poll<io::Result<usize>>,
+        write: impl FnOnce(Pin<&mut tokio_rustls::TlsStream<Socket>>, &mut Context<'_>) -> Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
         self.check_peer()?;
         if self.taken == 0 {
-            self.taken = ready!(write(self.carrier(), context))?;
+            self.taken = ready!(write(Pin::new(&mut self.stream), context))?;
         }
-        ready!(self.carrier().poll_flush(context))?;
+        ready!(Pin::new(&mut self.stream).poll_flush(context))?;
         self.pacer.on_written(&self.stream.get_ref().0.get_ref().socket, self.taken);
         Poll::Ready(Ok(std::mem::take(&mut self.taken)))
     }
@@ -422,7 +401,7 @@ impl AsyncRead for TlsStream {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check_peer()?;
-        Poll::Ready(match ready!(this.carrier().poll_read(context, buffer)) {
+        Poll::Ready(match ready!(Pin::new(&mut this.stream).poll_read(context, buffer)) {
             // The peer's process was killed. Our messages have lengths, so a cut one is noticed.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
             result => result.map_err(|error| named(error, &this.stream.get_ref().0.get_ref().socket)),
@@ -448,11 +427,11 @@ impl AsyncWrite for TlsStream {
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.get_mut().carrier().poll_flush(context)
+        Pin::new(&mut self.get_mut().stream).poll_flush(context)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.get_mut().carrier().poll_shutdown(context)
+        Pin::new(&mut self.get_mut().stream).poll_shutdown(context)
     }
 }
 

@@ -169,3 +169,37 @@ fn no_listing_route_log_or_notification_has_a_secret() {
         assert!(guest["options"].as_array().unwrap().contains(&json!("--health-cmd=***")), "{guest}");
     }
 }
+
+/// Writes each packet of the loopback device to its output, as root in a container in the host's network can.
+const CAPTURE: &str = r#"python3 -uc '
+import socket, sys
+device = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
+device.setsockopt(socket.SOL_SOCKET, 33, 64 << 20)  # SO_RCVBUFFORCE
+device.bind(("lo", 0))
+print("capturing", file=sys.stderr)
+while True:
+    sys.stdout.buffer.write(device.recv(1 << 17))
+'"#;
+
+#[test]
+fn a_cluster_shows_no_secret_on_the_loopback_device() {
+    let (mut computers, registry) = (Computers::cluster(&["a"], 1), Registry::start());
+    registry.push("busybox:1", &Image::busybox(json!({ "Env": ["PATH=/bin"] })));
+    computers.reach_registry("a", &registry);
+    let run = |command: &str| computers.run("a", command);
+    let mut capture = computers.start("a", &format!("{CAPTURE} 2>&1 >~/packets"));
+    capture.line_with("capturing");
+
+    run("lockstep protect db --backups 0 -m 272 -e A=hush-variable -v data:/data:size=16M busybox:1 sleep 999");
+    let write = r#": hush-command; printf "%s-file" hush | tee /data/key; sync"#;
+    assert_eq!(run(&format!("lockstep exec db sh -c '{write}'")), "hush-file");
+    // This shows that the capture works, and that it has all earlier packets.
+    run("bash -c 'echo hush-control >/dev/udp/127.0.0.1/9'");
+    computers.prints("a", "grep -ao 'hush-control' ~/packets", "hush-control");
+    assert_eq!(run("grep -aoE 'hush-(variable|command|file|control)' ~/packets | sort -u"), "hush-control\n");
+
+    // Without keys, root is served only at a loopback address, whichever address it gives its own socket.
+    let call = r#"socket.create_connection(("10.0.1.1", 7720), source_address=("127.0.0.1", 0))"#;
+    let _caller = computers.start("a", &format!("python3 -c 'import socket; s = {call}; s.send(bytes(4)); s.recv(1)'"));
+    computers.prints("a", "cat /mnt/a.log; find /var/lib/lockstep -name '*.log' -exec cat {} +", "needs keys");
+}

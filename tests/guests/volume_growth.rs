@@ -55,6 +55,13 @@ fn a_file_grows_for_space_and_inodes_until_its_disk_has_only_the_reserve() {
     let said = run("run -v fills:/data", script);
     let mib: u64 = said.strip_prefix("No space\n").expect(&said).split_whitespace().next().unwrap().parse().unwrap();
     assert!(mib > 250 && disk.free() > 64 << 20, "{mib} MiB are written, and {} bytes free", disk.free());
+
+    // This one fills its disk before it is full itself.
+    e2fsprogs(&user, "rm volumes/*");
+    disk.resize("60m");
+    run("run -v early:/data", "yes | dd of=a bs=1M iflag=fullblock conv=fsync 2>&1 | grep 'No space'; ! mkdir b");
+    assert_eq!(run("run -v early:/data", "ls; rm a && sync . && fstrim . && mkdir c && sync . && ls"), "a\nc\n");
+    e2fsprogs(&user, "e2fsck -fn volumes/early.img");
 }
 
 #[test]

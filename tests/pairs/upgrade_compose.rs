@@ -5,7 +5,7 @@ use support::computers::{Computers, Layout};
 use support::registry::{Image, Registry};
 use support::{eventually, lockstep_path};
 
-/// The previous release has put `./seed` into the images. `pod` is a container, because it has a volume twice.
+/// `pod` is a container, because it has a volume twice.
 const PROJECT: &str = r#"
 name: shop
 x-service: &service {image: "busybox:1", command: sleep 1d, mem_limit: 272m, stop_grace_period: 0s}
@@ -44,12 +44,8 @@ fn services_keep_their_images_and_their_volumes_grow_without_a_boot() {
     compose("exec plain sh -c 'until fallocate -l 2G /srv/data/b; do rm /srv/data/b; sleep 1; done'");
     compose("exec plain sh -c '! fallocate -l 2G /sized/b && rm /sized/b'");
     assert!(computers.run("a", "lockstep volume status shop_sized").starts_with("shop_sized: 10G"));
-    computers.refuses(
-        "a",
-        "cd /srv; lockstep compose top",
-        "too old to list its processes: lockstep restart shop-plain",
-    );
-    computers.refuses("a", "cd /srv; lockstep compose exec -d plain true", "needs a newer kernel");
+    assert!(compose("top").contains("sleep 1d"));
+    compose("exec -d plain true");
 
     for change in ["true", "echo second >seed/file", "rm -r seed"] {
         computers.run("a", &format!("cd /srv; {change}"));

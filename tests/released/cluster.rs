@@ -1,6 +1,6 @@
 //! The files of a whole cluster open: its keys and roster, its arbiter's records, a named volume, a network, a VM's
 //! output, an address on the LAN, a pulled image, snapshots, schedules and notifications. So do those of Compose on a
-//! lone machine.
+//! lone machine, with a project that has moved in from Docker.
 
 use std::net::TcpListener;
 
@@ -37,6 +37,7 @@ tests! {
     a_cluster_starts_again_from_the_records_of_its_arbiter_and_its_agents since "0.1",
     a_cluster_starts_again_from_the_files_of_its_host since "0.3",
     a_project_of_a_lone_machine_starts_again_and_is_unchanged since "0.4",
+    a_project_from_docker_keeps_its_link_and_its_grown_volume_and_moves_back since "0.8",
 }
 
 fn older_since(number: &str) -> impl Iterator<Item = Release> {
@@ -122,6 +123,28 @@ fn a_project_of_a_lone_machine_starts_again_and_is_unchanged(release: Release) {
     if release.is_at_least("0.5") {
         services_share_their_vm_and_the_volume_of_their_directory(|command| run(&format!("cd pod; {command}")));
     }
+}
+
+fn a_project_from_docker_keeps_its_link_and_its_grown_volume_and_moves_back(release: Release) {
+    let computers = Computers::up(Layout::Routed, &["a"]);
+    computers.start_docker("a");
+    computers.run("a", &format!("mkdir /run/stored; tar -xJf {} -C /run/stored ./mover", release.archive().display()));
+    let there = |command: &str| format!("cd /run/stored/mover; export DOCKER_CONFIG=~/.docker; HOME=$PWD; {command}");
+    let run = |command: &str| computers.run("a", &there(command));
+    run("docker network create moved_default");
+
+    // The first mark is from Docker. Those of the second volume are behind the size with which it began.
+    let marks = "booted\n".repeat(4);
+    computers.prints("a", &there("lockstep compose logs --no-log-prefix"), &format!("{marks}grown\ngrown\n"));
+    let services = run("cat services.json");
+    eventually("it is listed as before", || covers(&run("lockstep compose ps --format json"), &services).then_some(()));
+    computers.prints("a", "docker ps --filter network=moved_default", "lockstep-stand-in");
+    // Without the record of the move, this would copy Docker's empty volume.
+    let said = run("lockstep compose up -d --from-docker");
+    assert!(said.contains("moved-app: nothing changes"), "{said}");
+
+    run("lockstep compose down --to-docker");
+    assert_eq!(run("cat /var/lib/docker/volumes/moved_data/_data/marks"), marks);
 }
 
 fn services_share_their_vm_and_the_volume_of_their_directory(run: impl Fn(&str) -> String) {

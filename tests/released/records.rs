@@ -86,6 +86,20 @@ fn a_volume_has_its_blocks_and_its_snapshot() {
 }
 
 #[test]
+fn a_mark_tells_a_disk_from_its_earlier_image() {
+    for stored in stored_since("0.8") {
+        let stored = stored.with_arbiter("marked/catalogue");
+        let mut older = stored.start_node("marked/older-node");
+        older.hears("that the volume waits", |line| line.contains("is older than").then_some(())).unwrap();
+        drop(older);
+        let _node = stored.start_node("marked/node");
+        stored.run_when_ready("volume export data marked.img");
+        let output = stored.run("run --disk marked.img,cache=writeback --guest disk -- verify seed=5 size=65536");
+        assert!(output.contains("disk: verified 30 operations, ok"), "{output}");
+    }
+}
+
+#[test]
 fn a_root_image_runs_on_this_kernel() {
     for release in RELEASES.iter().filter(|release| release.has_store) {
         let output = release.unpack(None).run("run --root root.img -- /program");

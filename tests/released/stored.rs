@@ -24,7 +24,7 @@ pub struct Release {
 }
 
 /// All releases, the oldest first.
-pub const RELEASES: [Release; 7] = [
+pub const RELEASES: [Release; 8] = [
     Release { number: "0.1", revision: Revision::V3, has_store: false, has_compose: false },
     Release { number: "0.2", revision: Revision::V4, has_store: true, has_compose: false },
     Release { number: "0.3", revision: Revision::V5, has_store: true, has_compose: false },
@@ -32,6 +32,7 @@ pub const RELEASES: [Release; 7] = [
     Release { number: "0.5", revision: Revision::V5, has_store: true, has_compose: true },
     Release { number: "0.6", revision: Revision::V6, has_store: true, has_compose: true },
     Release { number: "0.7", revision: Revision::V6, has_store: true, has_compose: true },
+    Release { number: "0.8", revision: Revision::V6, has_store: true, has_compose: true },
 ];
 
 /// The last of them.

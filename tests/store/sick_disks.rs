@@ -63,3 +63,34 @@ fn a_guest_writes_while_any_copy_has_a_healthy_disk() {
     let files = computers.run("a", "lockstep exec db /bin/busybox ls /data");
     assert_eq!(files.split_whitespace().collect::<Vec<_>>(), ["all", "failing", "hung", "two"]);
 }
+
+#[test]
+fn volumes_that_have_filled_their_disk_together_can_be_emptied_also_after_a_boot() {
+    let registry = Registry::start();
+    registry.push("sleeper:1", &Image::busybox(json!({ "Cmd": ["/bin/busybox", "sleep", "9999"] })));
+    let mut computers = Computers::cluster(&["a"], 1);
+    computers.reach_registry("a", &registry);
+    let exec = |vm: &str, script: &str| format!("lockstep exec {vm} /bin/busybox sh -ec 'cd /data; {script}'");
+    for vm in ["one", "two"] {
+        computers.run("a", &format!("lockstep protect {vm} --backups 0 --memory 300 -v {vm}:/data sleeper:1"));
+        let files = "head -c 1048576 /dev/urandom >/tmp/part; echo kept | tee kept >small; touch big; sync";
+        computers.run("a", &exec(vm, files));
+    }
+    computers.leave_room("a", 100 << 20);
+    let fill = "while cat /tmp/part >>big && sync big; do :; done";
+    for filling in ["one", "two"].map(|vm| computers.start("a", &exec(vm, fill))) {
+        let said = filling.ends().unwrap();
+        assert!(said.contains("No space left on device"), "{said}");
+    }
+
+    // A small deletion is durable, although it leaves the disk full.
+    computers.run("a", &exec("one", "rm small; sync ."));
+    computers.refuses("a", &exec("one", "echo more >more"), "No space left on device");
+    computers.run("a", "lockstep stop --grace 0 one; lockstep start one");
+    assert_eq!(computers.run("a", &exec("one", "ls; rm big; sync .")), "big\nkept\n");
+    computers.run("a", &exec("two", ": >big; sync big"));
+    for vm in ["one", "two"] {
+        computers.prints("a", &exec(vm, "echo again >new; sync new; cat kept new"), "kept\nagain\n");
+    }
+    computers.run("a", "lockstep stop --grace 1 two");
+}

@@ -329,6 +329,9 @@ pub mod volumes {
     /// Offset of the bytes (u64) that files could take in all if the volume grew. 0: it does not grow.
     #[doc(hidden)]
     pub const LIMIT: usize = 56;
+    /// Offset of the end (u64) of a write that has found the storage full, or 0. The guest's next write up to there may use
+    /// the storage's reserve for deletions. A host that knows this field ignores the others while it is not 0.
+    pub const RESERVED_WRITE: usize = 64;
     /// A volume gets one more inode for so many bytes of growth.
     #[doc(hidden)]
     pub const BYTES_PER_INODE: u64 = 16 << 10;

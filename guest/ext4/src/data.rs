@@ -221,7 +221,7 @@ impl<D: Device> FileSystem<D> {
     pub(crate) fn shrink(&mut self, number: u32, size: u64, listed: bool, change: impl Fn(&mut Inode)) -> Result<()> {
         let keep = self.blocks_until(size)?;
         let mut first = true;
-        while !self.operation(|fs| {
+        while !self.operation_in_place(|fs| {
             let mut inode = fs.inode(number)?;
             if first {
                 inode.set_size(size);

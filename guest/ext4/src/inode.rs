@@ -394,7 +394,7 @@ impl<D: Device> FileSystem<D> {
 
     /// Changes owner, permissions and times. For the size, use [`FileSystem::truncate`].
     pub fn set_attributes(&mut self, inode: u32, changes: &Changes) -> Result<()> {
-        self.operation(|fs| {
+        self.operation_in_place(|fs| {
             let mut inode = fs.inode(inode)?;
             if let Some(permissions) = changes.permissions {
                 let file_type = le16(&inode.raw, MODE) & TYPE_MASK;

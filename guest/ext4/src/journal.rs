@@ -179,12 +179,16 @@ impl Journal {
         raw[0x50] = if format.checksums == 0 { 0 } else { 4 };
         let checksum = if format.checksums == 0 { 0 } else { superblock_checksum(raw) };
         put_be32(raw, SUPERBLOCK_CHECKSUM, checksum);
-        // The rest of the block is unused.
-        let mut block = self.superblock.clone();
-        block.resize(store.block_bytes, 0);
-        self.write(store, 0, &block)?;
+        self.write(store, 0, &self.first_block(store.block_bytes))?;
         store.device.flush()?;
         Ok(())
+    }
+
+    /// The journal's superblock. The rest of its block is unused.
+    fn first_block(&self, block_bytes: usize) -> Vec<u8> {
+        let mut block = self.superblock.clone();
+        block.resize(block_bytes, 0);
+        block
     }
 
     /// Maximum number of blocks that a transaction may change.
@@ -360,6 +364,8 @@ impl<D: Device> FileSystem<D> {
                 let room = (journal.length - journal.head) as usize;
                 let max_logged = if self.store.was_memory_short { MIN_BLOCKS } else { LOGGED_BLOCKS };
                 self.needs_checkpoint = room < 2 * journal.transaction_blocks() || self.store.logged.len() > max_logged;
+                // Overwritten blocks return their space. A log that went on would use up the reserve of full storage.
+                self.needs_checkpoint |= self.store.is_full;
             }
             if self.needs_checkpoint {
                 self.store.checkpoint()?;
@@ -376,10 +382,28 @@ impl<D: Device> FileSystem<D> {
         result
     }
 
-    /// Whether the last commit has failed because the storage behind the device is full. Each operation first repeats
-    /// it, and fails if it fails. So the same blocks go to the same places, and it does not matter which had arrived.
+    /// Whether the last commit has failed because the storage behind the device is full, and its reserve too. Each
+    /// operation first repeats it, and fails if it fails. So the same blocks go to the same places, and it does not matter
+    /// which had arrived.
     pub fn waits_for_space(&self) -> bool {
         self.waits_for_space
+    }
+
+    /// Whether the storage behind the device was found full. Files can be deleted and truncated then, and get other
+    /// attributes. All other operations fail with [`Error::NoSpace`] until it has room again.
+    pub fn is_storage_full(&self) -> bool {
+        self.waits_for_space || self.store.is_full
+    }
+
+    /// Like [`make_room`](Self::make_room), and fails if the storage is still full.
+    pub fn ensure_space(&mut self) -> Result<()> {
+        self.make_room()?;
+        let Some(journal) = self.journal.as_ref().filter(|_| self.store.is_full) else { return Ok(()) };
+        // Only a write can tell. This one changes nothing.
+        match self.store.write_outside_reserve(journal.block(0)?, &journal.first_block(self.store.block_bytes)) {
+            Err(_) if self.store.is_full => Err(Error::NoSpace),
+            written => Ok(written?),
+        }
     }
 
     /// Commits if the running transaction may have no room for another operation, or waits for space. If this succeeds,

@@ -99,6 +99,11 @@ pub trait Device {
     fn lacked_space(&self) -> bool {
         false
     }
+    /// Repeats a write that has lacked space, and lets it use the storage's small reserve. Only metadata may, so that files
+    /// can still be deleted. By default there is no reserve.
+    fn write_to_reserve(&mut self, _offset: u64, _from: &[u8]) -> core::result::Result<(), DeviceError> {
+        Err(DeviceError)
+    }
 }
 
 /// A mounted file system.
@@ -212,11 +217,19 @@ impl<D: Device> FileSystem<D> {
         self.store.evict();
     }
 
-    /// Executes an atomic operation.
+    /// Executes an atomic operation, unless the storage is full.
+    fn operation<T>(&mut self, work: impl Fn(&mut Self) -> Result<T>) -> Result<T> {
+        if self.journal.is_some() && !self.stopped {
+            self.ensure_space()?;
+        }
+        self.operation_in_place(work)
+    }
+
+    /// Executes an atomic operation that only frees blocks or changes existing metadata. Full storage allows that.
     ///
     /// Blocks that the running transaction has freed can be reused only after a commit. So if there are no other free
     /// blocks, this commits and tries again.
-    fn operation<T>(&mut self, work: impl Fn(&mut Self) -> Result<T>) -> Result<T> {
+    fn operation_in_place<T>(&mut self, work: impl Fn(&mut Self) -> Result<T>) -> Result<T> {
         if self.journal.is_none() {
             return Err(Error::ReadOnly);
         }

@@ -250,7 +250,7 @@ impl<D: Device> FileSystem<D> {
 
     fn remove(&mut self, directory: u32, name: &[u8], is_directory: bool) -> Result<Removed> {
         check_name(name)?;
-        self.operation(|fs| {
+        self.operation_in_place(|fs| {
             let mut parent = fs.directory(directory)?;
             let found = fs.find(&parent, name)?.ok_or(Error::NotFound)?;
             fs.check_removal(found.inode, is_directory)?;

@@ -62,7 +62,7 @@ impl<D: Device> FileSystem<D> {
         if inode.has_extents() {
             self.shrink(number, 0, true, |_| ())?;
         }
-        self.operation(|fs| {
+        self.operation_in_place(|fs| {
             let mut inode = fs.inode(number)?;
             fs.release_attributes(&mut inode)?;
             fs.remove_orphan(number)?;
@@ -84,7 +84,7 @@ impl<D: Device> FileSystem<D> {
                 if inode.is(FileType::Regular) {
                     self.shrink(number, inode.size(), true, |_| ())?;
                 }
-                self.operation(|fs| fs.remove_orphan(number))?;
+                self.operation_in_place(|fs| fs.remove_orphan(number))?;
             }
         }
         corrupt("chain of removed files, at inode", self.first_orphan()?.into())

@@ -67,6 +67,8 @@ pub(crate) struct Store<D> {
     in_operation: bool,
     /// Whether memory was short at the end of the last operation.
     pub(crate) was_memory_short: bool,
+    /// Whether the storage behind the device had no space for the last write, except perhaps in its reserve.
+    pub(crate) is_full: bool,
 }
 
 impl<D: Device> Store<D> {
@@ -84,6 +86,7 @@ impl<D: Device> Store<D> {
             newly_revoked: Vec::new(),
             in_operation: false,
             was_memory_short: false,
+            is_full: false,
         }
     }
 
@@ -109,14 +112,24 @@ impl<D: Device> Store<D> {
         Ok(())
     }
 
-    /// Writes adjacent blocks to the device, without the cache.
+    /// Writes adjacent blocks to the device, without the cache. On full storage, they go to its reserve.
     pub(crate) fn write(&mut self, first: u64, from: &[u8]) -> core::result::Result<(), DeviceError> {
         if let (0, Some(withheld)) = (first, &mut self.withheld) {
             let (own, rest) = from.split_at(self.block_bytes);
             withheld.copy_from_slice(own);
             return self.write(1, rest);
         }
-        self.device.write(first * self.block_bytes as u64, from)
+        match self.write_outside_reserve(first, from) {
+            Err(_) if self.is_full => self.device.write_to_reserve(first * self.block_bytes as u64, from),
+            written => written,
+        }
+    }
+
+    /// Writes adjacent blocks, and notes whether the storage is full.
+    pub(crate) fn write_outside_reserve(&mut self, first: u64, from: &[u8]) -> core::result::Result<(), DeviceError> {
+        let written = self.device.write(first * self.block_bytes as u64, from);
+        self.is_full = written.is_err() && self.device.lacked_space();
+        written
     }
 
     /// The same for blocks with the data of a file: see [`Device::write_data`].

@@ -363,6 +363,12 @@ impl Growing for Arc<Volume> {
         Ok(self.known_size())
     }
 
+    fn write_to_reserve(&self, bytes: &[u8], at: u64) -> io::Result<usize> {
+        let data = Bytes::copy_from_slice(bytes);
+        self.last_write.forget();
+        self.change(|client| async move { client.write_to_reserve(at, data).await }).map(|()| bytes.len())
+    }
+
     fn room(&self, is_awaited: bool) -> io::Result<u64> {
         if self.known.newest().catalogue.sized.contains_key(&self.name) || !self.holds()? {
             return Ok(0);

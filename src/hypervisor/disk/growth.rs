@@ -31,6 +31,16 @@ pub(super) trait Growing: Medium {
     fn enlarge(&self, _size: u64, _is_awaited: bool) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
+
+    /// Like [`write_at`](Medium::write_at), but fails before it takes the reserve that is kept for deletions.
+    fn write_outside_reserve(&self, bytes: &[u8], at: u64) -> io::Result<usize> {
+        self.write_at(bytes, at)
+    }
+
+    /// Like [`write_at`](Medium::write_at), and may take that reserve.
+    fn write_to_reserve(&self, bytes: &[u8], at: u64) -> io::Result<usize> {
+        self.write_at(bytes, at)
+    }
 }
 
 /// Whether the named volume with this name may grow by itself.

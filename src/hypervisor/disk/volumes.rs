@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use lockstep_abi::volumes::{BYTES_PER_INODE, IS_FULL, LIMIT, SIZE, SLOT_BYTES, STATUS, USAGE, WANTED};
+use lockstep_abi::volumes::{BYTES_PER_INODE, IS_FULL, LIMIT, RESERVED_WRITE, SIZE, SLOT_BYTES, STATUS, USAGE, WANTED};
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_store::space::FileSystem;
 
@@ -16,6 +16,9 @@ use super::growth::{Growing, Grows, Growth, Report};
 use super::medium::{Medium, Place, RawFile};
 use crate::status::space::{Inodes, VolumeInodes};
 use crate::status::{VolumeStatus, VolumeUsage};
+
+/// What a volume's file leaves free of its disk. To delete a file, a guest writes blocks that it has never written before.
+const FILE_RESERVE_BYTES: u64 = 16 << 20;
 
 impl Growing for RawFile {
     fn size_now(&self, _: u64) -> io::Result<u64> {
@@ -29,6 +32,14 @@ impl Growing for RawFile {
     fn enlarge(&self, size: u64, _: bool) -> io::Result<()> {
         crate::files::extend(self.file(), size)
     }
+
+    fn write_outside_reserve(&self, bytes: &[u8], at: u64) -> io::Result<usize> {
+        // Some file systems in user space tell no size.
+        match FileSystem::of_file(self.file()) {
+            Ok(disk) if disk.size > 0 && disk.free < FILE_RESERVE_BYTES => Err(nix::errno::Errno::ENOSPC.into()),
+            Ok(_) | Err(_) => self.write_at(bytes, at),
+        }
+    }
 }
 
 struct Slot {
@@ -40,6 +51,8 @@ struct Slot {
     usage: Mutex<Option<[u64; 4]>>,
     /// Whether the last write that has failed found no space.
     was_full: AtomicBool,
+    /// See [`RESERVED_WRITE`].
+    reserved_write: Mutex<Option<u64>>,
     /// `None`: it does not grow by itself.
     growth: Option<Mutex<Growth>>,
     /// The [`WANTED`] of a report that growth has not seen yet.
@@ -61,6 +74,12 @@ impl Slot {
             return Err(io::Error::other(format!("the request is beyond the end of the volume `{}`", self.name)));
         }
         Ok(&*self.medium)
+    }
+
+    fn write(&self, bytes: &[u8], at: u64) -> io::Result<usize> {
+        let (medium, end) = (self.holding(at, bytes.len() as u64)?, at + bytes.len() as u64);
+        let is_reserved = lock(&self.reserved_write).take_if(|reserved| *reserved == end).is_some();
+        if is_reserved { medium.write_to_reserve(bytes, at) } else { medium.write_outside_reserve(bytes, at) }
     }
 
     fn usage(&self) -> MutexGuard<'_, Option<[u64; 4]>> {
@@ -100,9 +119,9 @@ impl Volumes {
     /// Gives the first slot to the first of these media, which have names, and so on.
     pub(super) fn new(media: impl IntoIterator<Item = (String, Box<dyn Growing>)>, grows: Grows) -> io::Result<Self> {
         let slot = |(name, medium): (String, _)| {
-            let (size, usage, was_full, unseen, limit) = Default::default();
+            let (size, usage, was_full, reserved_write, unseen, limit) = Default::default();
             let growth = grows(&name).then(Mutex::default);
-            let slot = Slot { name, medium, size, usage, was_full, growth, unseen, limit };
+            let slot = Slot { name, medium, size, usage, was_full, reserved_write, growth, unseen, limit };
             slot.renew_size(0).map(|_| slot)
         };
         media.into_iter().map(slot).collect::<io::Result<_>>().map(Volumes)
@@ -153,13 +172,16 @@ impl Medium for Volumes {
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<usize> {
         let (slot, at) = self.find(at)?;
         if !is_status(at, bytes) {
-            let written = slot.holding(at, bytes.len() as u64).and_then(|medium| medium.write_at(bytes, at));
             let is_full = |kind| matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
-            return written.inspect_err(|error| slot.was_full.store(is_full(error.kind()), SeqCst));
+            return slot.write(bytes, at).inspect_err(|error| slot.was_full.store(is_full(error.kind()), SeqCst));
         }
         let field = |at: usize| bytes.get(at..).and_then(<[u8]>::first_chunk).copied().map_or(0, u64::from_le_bytes);
-        *slot.usage() = Some(USAGE.map(field));
-        *lock(&slot.unseen) = Some(field(WANTED));
+        if field(RESERVED_WRITE) == 0 {
+            *slot.usage() = Some(USAGE.map(field));
+            *lock(&slot.unseen) = Some(field(WANTED));
+        } else {
+            *lock(&slot.reserved_write) = Some(field(RESERVED_WRITE));
+        }
         Ok(bytes.len())
     }
 

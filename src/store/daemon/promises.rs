@@ -2,6 +2,7 @@
 //!
 //! Each answer says whether all members have plenty of room. The writes that rely on this are few, and may use the
 //! headroom of a store that has become full since. That headroom grows with the number of volumes in use.
+//! The metadata with which a guest deletes files use it in the same way.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

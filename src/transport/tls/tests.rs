@@ -103,7 +103,7 @@ async fn a_client_needs_a_certificate() {
     let calls = async {
         let stream =
             TlsConnector::from(Arc::new(nobody)).connect(server_name(Role::Host), buffered(near, Service::Channel));
-        TlsStream::open(stream.await?.into(), None).await?.read_u8().await.map(drop)
+        TlsStream::new(stream.await?.into(), None).read_u8().await.map(drop)
     };
     let mut served = server.accept(far, Service::Channel);
     let (called, answered) = tokio::join!(calls, served.read_u8());
@@ -154,34 +154,30 @@ async fn a_complete_write_has_left() {
     assert!(received == data);
 }
 
-/// Sends a secret through both connections of a relay, or of none. Returns whether its bytes were on the wire.
-async fn is_in_plain_text(service: Service, has_relay: bool) -> bool {
-    let site = site();
-    let (client, server) = (identity(&site, Role::Operator), identity(&site, service.server()));
-    let [near, mut far] = sockets().await;
-    if has_relay {
-        let [mut onward, end] = sockets().await;
-        let mut entrance = std::mem::replace(&mut far, end);
-        tokio::spawn(async move { tokio::io::copy_bidirectional(&mut entrance, &mut onward).await });
-    }
-    let far = far.into_std().unwrap();
-    let wire = TcpStream::from_std(far.try_clone().unwrap()).unwrap();
-    let mut served = server.accept(TcpStream::from_std(far).unwrap(), service);
-    let (connected, greeted) = tokio::join!(client.connect(near, service), served.write_u8(7));
-    let (mut stream, ()) = (connected.unwrap(), greeted.unwrap());
-    assert_eq!(stream.read_u8().await.unwrap(), 7);
-    assert!(served.peer_lacks(Role::Host) && !served.peer_lacks(Role::Operator));
-    stream.write_all(b"secret").await.unwrap();
-    let (mut seen, mut received) = ([0; 6], [0; 6]);
-    wire.peek(&mut seen).await.unwrap();
-    served.read_exact(&mut received).await.unwrap();
-    assert_eq!(&received, b"secret");
-    seen == received
-}
+/// What a peer of release 0.8 offers in order to go on in plain text within a host.
+const WITHIN_HOST: &[u8] = b"lockstep-within-host";
 
 #[tokio::test]
-async fn only_a_direct_connection_within_a_host_goes_on_in_plain_text() {
-    assert!(is_in_plain_text(Service::Storage, false).await);
-    assert!(!is_in_plain_text(Service::Storage, true).await);
-    assert!(!is_in_plain_text(Service::Nbd, false).await);
+async fn a_connection_within_a_host_stays_encrypted_whatever_the_client_offers() {
+    let site = site();
+    for (service, offer) in Service::ALL.into_iter().flat_map(|it| [(it, None), (it, Some(WITHIN_HOST))]) {
+        let (mut client, server) = (identity(&site, service.clients()[0]), identity(&site, service.server()));
+        let mut config = ClientConfig::clone(client.client.config());
+        config.alpn_protocols.extend(offer.map(<[u8]>::to_vec));
+        client.client = Arc::new(config).into();
+        let [near, far] = sockets().await;
+        let far = far.into_std().unwrap();
+        let wire = TcpStream::from_std(far.try_clone().unwrap()).unwrap();
+        let mut served = server.accept(TcpStream::from_std(far).unwrap(), service);
+        let (connected, greeted) = tokio::join!(client.connect(near, service), served.write_u8(7));
+        let (mut stream, ()) = (connected.unwrap(), greeted.unwrap());
+        assert_eq!(stream.read_u8().await.unwrap(), 7);
+
+        stream.write_all(b"secret").await.unwrap();
+        let (mut seen, mut received) = ([0; 64], [0; 6]);
+        wire.peek(&mut seen).await.unwrap();
+        served.read_exact(&mut received).await.unwrap();
+        assert_eq!(&received, b"secret");
+        assert!(!seen.windows(received.len()).any(|bytes| bytes == received), "{service}");
+    }
 }

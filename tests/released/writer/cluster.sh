@@ -1,5 +1,5 @@
 #!/bin/sh
-# Has `lockstep` run three clusters, kills all their processes at once, and copies their files to DIRECTORY. These do not
+# Has `lockstep` run four clusters, kills all their processes at once, and copies their files to DIRECTORY. These do not
 # depend on the processor. scripts/keep-release runs this as the first process of new mount, network, PID and UTS
 # namespaces.
 #
@@ -7,12 +7,16 @@
 set -eu
 [ $$ = 1 ] || { echo "cluster.sh: this needs namespaces of its own" >&2; exit 1; }
 stored=$3
-mount -t tmpfs tmpfs /run
+project=$(realpath "$(dirname "$0")/../../..")
+# A volume grows only on a disk that has the room.
+mount -t tmpfs -o size=100g tmpfs /run
 mkdir /run/bin /run/layer /run/image /run/stored
 cp "$1" /run/bin/lockstep
 cp "$2" /run/layer/program
+cp "$project/target/conda/bin/docker-compose" /run/bin
 gcc -shared -fPIC -o /run/ahead.so "$(dirname "$0")/ahead.c"
-for directory in /etc/lockstep /var/lib/lockstep /home /srv; do
+cp "$project"/target/docker/bin/* "$project/tests/support/computers/engine" /run/bin
+for directory in /etc/lockstep /var/lib/lockstep /home /srv /mnt; do
     mkdir -p $directory
     mount -t tmpfs tmpfs $directory
 done
@@ -26,6 +30,7 @@ mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
 ip link set lo up
 ip link add eth0 up type bridge
 ip address add 10.0.1.1/24 dev eth0
+ip route add default via 10.0.1.254
 
 # waits COMMAND...: repeats it until it succeeds.
 waits() {
@@ -36,7 +41,22 @@ waits() {
     "$@"
 }
 
-# One is set up by hand: an arbiter with the records of a VM, and two agents.
+# A storage node has a volume, and an image of its disk from before the last writes. Their mark takes a minute.
+mkdir -p /run/stored/marked/catalogue
+cd /run/stored/marked
+(
+    export LOCKSTEP_ARBITER="$PWD/catalogue"
+    lockstep store --id 1 --listen 127.0.0.1:7724 --nbd 127.0.0.1:0 --data node --snapshot-every 0 >/dev/null 2>&1 &
+    waits lockstep volume create data --size 1M --chain 1
+    write() { lockstep run --memory 16 --disk chain://data --guest disk -- "$1" size=65536 operations=30 </dev/null; }
+    write seed=4
+    kill -STOP $!
+    cp -a --sparse=always node older-node
+    kill -CONT $!
+    write seed=5
+)
+
+# One cluster is set up by hand: an arbiter with the records of a VM, and two agents.
 cd /run/stored
 arbiter=zk://127.0.0.1:2181
 lockstep arbiter --id 1 --peers 1=127.0.0.1:2888 --client 127.0.0.1:2181 --data arbiter >/dev/null 2>&1 &
@@ -133,7 +153,39 @@ echo 'from the directory' >data/marks
     lockstep compose backup /run/stored/pod-backup
 )
 
-# The third has a roster and one host, with a pulled image, a named volume, a network, and a VM's output.
+# The third is that of another such user. Its project has moved in from Docker, so its network is linked. A volume grows.
+engine start
+mkdir -p /run/stored/mover
+cd /run/stored/mover
+cat >compose.yaml <<'END'
+name: moved
+services:
+  app:
+    image: 127.0.0.1:5000/program:1
+    restart: always
+    mem_limit: 272m
+    stdin_open: true
+    stop_grace_period: 0s
+    volumes: ["data:/data"]
+    x-lockstep: {cpu: x86-64}
+volumes:
+  data:
+END
+(
+    HOME=$PWD
+    docker-compose up -d
+    waits sh -c 'docker-compose logs | grep booted'
+    lockstep compose up -d --from-docker
+    waits sh -c 'lockstep compose logs | grep -c booted | grep -x 2'
+    sed -i 's,"data:/data",&\, "large:/large",' compose.yaml
+    echo '  large:' >>compose.yaml
+    lockstep compose up -d
+    waits sh -c 'lockstep compose logs | grep grown'
+    waits sh -c 'docker ps | grep lockstep-stand-in'
+    lockstep compose ps --format json >services.json
+)
+
+# The fourth has a roster and one host, with a pulled image, a named volume, a network, and a VM's output.
 cd /
 lockstep cluster init --name a --address 10.0.1.1 >/run/init.log 2>&1 &
 waits grep 'cluster join' /run/init.log
@@ -225,10 +277,15 @@ waits grep -rq 'VM gone: all its replicas were lost' /var/lib/lockstep
 lockstep rm -f gone
 lockstep snapshots list --json >snapshots.json
 
+# All marks have reached their arbiters after this time.
+sleep 65
+ls /run/stored/marked/catalogue/store/marks.*
+
 cd /
 kill -STOP -1
 kill -KILL -1
 wait
+engine remove writer
 rm -rf /home/.cache/restic
 mkdir -p "$stored/cluster"
 cp -a --sparse=always /run/stored/. "$stored"

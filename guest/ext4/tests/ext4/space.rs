@@ -39,6 +39,45 @@ fn the_file_system_goes_on_when_its_storage_has_room_again() {
     assert_clean(&after_crash.image(), "after the storage was full");
 }
 
+/// The storage runs full at each write of a commit in turn. In every second round, the machine then boots again.
+#[test]
+fn files_are_deleted_and_truncated_on_full_storage() {
+    for (writes, boots) in (0..3).flat_map(|writes| [(writes, false), (writes, true)]) {
+        let disk = Disk::new(make(16 << 10, &["-b", "1024"]));
+        disk.add_reserve();
+        let mut fs = mount(&disk);
+        let names = Vec::from_iter((0..100).map(|number| format!("{number}").into_bytes()));
+        let files = Vec::from_iter(names.iter().map(|name| fs.create(ROOT, name, &FILE).unwrap()));
+        files.iter().for_each(|&file| fs.write(file, 0, &[7; 50 << 10]).unwrap());
+        fs.commit().unwrap();
+        let free = fs.statistics().unwrap().free_blocks;
+        fs.create(ROOT, b"last", &FILE).unwrap();
+        disk.set_room(Some(writes));
+        fs.commit().unwrap();
+        if boots {
+            fs = mount(&disk);
+        }
+
+        for (name, &file) in names.iter().zip(&files) {
+            if file % 2 == 0 {
+                fs.truncate(file, 0).unwrap();
+            } else {
+                fs.unlink(ROOT, name).unwrap();
+                fs.release(file).unwrap();
+            }
+            fs.commit().unwrap();
+            assert_eq!(fs.create(ROOT, b"refused", &FILE), Err(Error::NoSpace));
+        }
+        assert_eq!(mount(&Disk::new(disk.image())).statistics().unwrap().free_blocks, free + 100 * 50);
+        assert!(disk.reserve_bytes() < 100 << 10, "the commits have taken {} bytes", disk.reserve_bytes());
+
+        disk.set_room(None);
+        fs.create(ROOT, b"new", &FILE).unwrap();
+        fs.unmount().unwrap();
+        assert_clean(&disk.image(), "after deletions on full storage");
+    }
+}
+
 #[test]
 fn allocated_bytes_can_be_written_on_a_full_disk() {
     for block_bytes in [1024, 4096] {

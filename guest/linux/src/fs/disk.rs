@@ -9,7 +9,7 @@ use alloc::rc::Rc;
 use alloc::vec::Vec;
 use core::cell::{Cell, RefCell};
 
-use lockstep_abi::volumes::IS_FULL;
+use lockstep_abi::volumes::{IS_FULL, RESERVED_WRITE};
 use lockstep_disk::{DiskError, Operation, SECTOR};
 use lockstep_ext4::{Device, DeviceError};
 use lockstep_runtime::single::Single;
@@ -203,9 +203,30 @@ impl Disk {
     /// Whether the last write that has failed found no space. The disk has one error for all causes, so only a named
     /// volume can tell.
     pub fn was_full(&self) -> bool {
-        let read =
-            self.status.map(|sector| self.carry_out(Operation::Read { sector, buffer: self.buffer_to_read(SECTOR) }));
-        matches!(read, Some(Ok(Operation::Read { buffer, .. })) if buffer[IS_FULL] != 0)
+        self.read_status().is_ok_and(|(_, status)| status[IS_FULL] != 0)
+    }
+
+    /// The number and the contents of a named volume's status sector.
+    fn read_status(&self) -> Result<(u64, Vec<u8>), DeviceError> {
+        let sector = self.status.ok_or(DeviceError)?;
+        match self.carry_out(Operation::Read { sector, buffer: self.buffer_to_read(SECTOR) })? {
+            Operation::Read { buffer, .. } => Ok((sector, buffer)),
+            _ => Err(DeviceError),
+        }
+    }
+
+    /// Writes at most [`most_bytes`](Self::most_bytes), which may use the reserve of full storage.
+    fn write_piece_to_reserve(&mut self, offset: u64, piece: &[u8]) -> Result<(), DeviceError> {
+        // The other fields go back as they came, because a host of release 0.8 takes them for news.
+        let (sector, mut buffer) = self.read_status()?;
+        buffer[RESERVED_WRITE..][..8].copy_from_slice(&(offset + piece.len() as u64).to_le_bytes());
+        self.carry_out(Operation::Write { sector, buffer })?;
+        self.write(offset, piece)
+    }
+
+    /// Waits until no data of this part's files are in flight.
+    fn wait_for_own_writes(&self) {
+        self.wait_for_writes(|behind| behind.values().all(|write| !Rc::ptr_eq(&write.failed, &self.failed)));
     }
 
     /// Changes the number of this part's sectors.
@@ -327,6 +348,17 @@ impl Device for Disk {
         Ok(())
     }
 
+    fn write_to_reserve(&mut self, offset: u64, from: &[u8]) -> Result<(), DeviceError> {
+        // Storage nodes that refuse a write also refuse those behind it.
+        self.wait_for_own_writes();
+        let most = self.most_bytes();
+        for (at, piece) in (offset..).step_by(most).zip(from.chunks(most)) {
+            // A host that has taken over between the request and the write does not know of the request.
+            self.write_piece_to_reserve(at, piece).or_else(|_| self.write_piece_to_reserve(at, piece))?;
+        }
+        Ok(())
+    }
+
     fn write_data(&mut self, inode: u32, offset: u64, from: &[u8]) -> Result<(), DeviceError> {
         let (most, most_bytes) = MOST_BEHIND;
         let mut sector = self.first + offset / SECTOR as u64;
@@ -360,7 +392,7 @@ impl Device for Disk {
         self.requests.flushes.update(|count| count + 1);
         group_commit::on_flush();
         // The disk's flush covers only writes that are complete.
-        self.wait_for_writes(|behind| behind.values().all(|write| !Rc::ptr_eq(&write.failed, &self.failed)));
+        self.wait_for_own_writes();
         // A disk without a cache completes a write only when it is on stable storage.
         if self.requests.disk.borrow().shape().flush {
             self.carry_out(Operation::Flush)?;

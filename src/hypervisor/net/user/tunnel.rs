@@ -153,8 +153,9 @@ pub(super) struct Opened {
 
 /// Opens a tunnel to a console port.
 pub(super) async fn open(host: &str) -> Result<Opened, TunnelError> {
-    let stream = lockstep_transport::connect(host, Service::Control, OPEN_TIME).await.map_err(DialError::Connect)?;
-    let is_within_host = stream.is_peer_on_this_host();
+    let mut stream =
+        lockstep_transport::connect(host, Service::Control, OPEN_TIME).await.map_err(DialError::Connect)?;
+    let is_within_host = stream.is_within_host();
     let (reader, mut writer) = tokio::io::split(stream);
     let mut reader = Reader::new(reader);
     let mut request = Vec::new();

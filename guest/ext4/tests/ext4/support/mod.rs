@@ -4,6 +4,7 @@
 pub mod model;
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::rc::Rc;
@@ -31,6 +32,8 @@ struct State {
     /// Number of further writes until the storage is full, and whether the last request has found it so.
     room: Option<u64>,
     lacked_space: bool,
+    /// The KiB that were written to the reserve, by their offsets. `None`: there is no reserve.
+    reserve: Option<BTreeSet<u64>>,
     is_memory_short: bool,
 }
 
@@ -65,6 +68,16 @@ impl Disk {
     /// Lets only so many further writes find space. `None`: all do.
     pub fn set_room(&self, writes: Option<u64>) {
         self.0.borrow_mut().room = writes;
+    }
+
+    /// From now on, full storage has a reserve.
+    pub fn add_reserve(&self) {
+        self.0.borrow_mut().reserve = Some(BTreeSet::new());
+    }
+
+    /// The bytes of the reserve that are in use. An overwrite takes none.
+    pub fn reserve_bytes(&self) -> usize {
+        self.0.borrow().reserve.as_ref().map_or(0, |used| used.len() << 10)
     }
 
     pub fn set_memory_short(&self, is_short: bool) {
@@ -150,6 +163,15 @@ impl Device for Disk {
             state.pending.push((offset, from.to_vec()));
         }
         powered
+    }
+
+    fn write_to_reserve(&mut self, offset: u64, from: &[u8]) -> Result<(), DeviceError> {
+        let places = (offset..offset + from.len() as u64).step_by(1024);
+        self.0.borrow_mut().reserve.as_mut().ok_or(DeviceError)?.extend(places);
+        let room = self.0.borrow_mut().room.take();
+        let written = self.write(offset, from);
+        self.set_room(room);
+        written
     }
 
     fn discard(&mut self, offset: u64, bytes: u64) -> Result<(), DeviceError> {

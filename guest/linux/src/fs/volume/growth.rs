@@ -116,7 +116,7 @@ impl Status {
         match system.grow() {
             Ok(()) | Err(Error::ReadOnly) => {}
             Err(error) => {
-                self.must_grow.update(|is_due| is_due || system.waits_for_space());
+                self.must_grow.update(|is_due| is_due || system.is_storage_full());
                 report!("linux: volume: cannot grow: {error}");
             }
         }
@@ -187,7 +187,7 @@ impl Volume {
         loop {
             match (change(system), self.status.get()) {
                 (Err(Error::NoSpace), Some(status))
-                    if !system.waits_for_space() && status.find_room(system, wanted) == Ok(true) => {}
+                    if !system.is_storage_full() && status.find_room(system, wanted) == Ok(true) => {}
                 (result, _) => return result.map_err(errno),
             }
         }

@@ -64,7 +64,12 @@ impl VolumeNode {
     }
 
     pub(super) fn must_be_written(&self) -> bool {
-        self.times_changed.get() || self.pages.as_ref().is_some_and(|pages| pages.dirty_runs() > 0)
+        self.times_changed.get() || self.is_dirty()
+    }
+
+    /// Whether it has pages that are not on the disk.
+    pub(super) fn is_dirty(&self) -> bool {
+        self.pages.as_ref().is_some_and(|pages| pages.dirty_runs() > 0)
     }
 
     /// Whether it has state that is not on the disk.

@@ -175,9 +175,9 @@ impl Node for VolumeNode {
 
     fn punch_hole(&self, bytes: Range<u64>) -> Answer<()> {
         let mut system = self.volume.lock_to_change();
-        system.make_room().map_err(errno)?;
+        system.ensure_space().map_err(errno)?;
         self.write_back(&mut system, false);
-        system.make_room().map_err(errno)?;
+        system.ensure_space().map_err(errno)?;
         // The cache comes first: from now on, writes reserve their space again, and so wait for the lock.
         self.pages.as_ref().ok_or(EINVAL)?.punch_hole(bytes.clone())?;
         system.punch_hole(self.number, bytes.start, bytes.end - bytes.start).map_err(errno)?;

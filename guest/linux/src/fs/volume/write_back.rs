@@ -67,7 +67,7 @@ pub extern "C" fn write_back_regularly() -> ! {
             if let Err(error) = system.commit() {
                 report!("linux: volume: {error}");
             }
-            if system.waits_for_space() {
+            if system.is_storage_full() {
                 volume.changed.set(true);
             }
         }
@@ -79,9 +79,9 @@ impl Volume {
     /// system call.
     pub(super) fn write_back(&self) -> bool {
         let mut system = self.system.lock();
-        if system.waits_for_space() {
+        if system.is_storage_full() {
             // While this fails, the pages stay dirty.
-            let _ = system.commit();
+            let _ = system.ensure_space();
         }
         drop(system);
         let pinned_after = |inode| self.nodes.borrow().after(inode).filter(|it| it.is_pinned()).find_map(Cached::node);
@@ -102,15 +102,17 @@ impl Volume {
     pub(super) fn sync(&self) -> Answer<()> {
         self.write_back();
         let mut system = self.lock_to_commit();
-        // Some pages were not written then.
-        if system.waits_for_space() { Err(ENOSPC) } else { system.commit().map_err(errno) }
+        let has_dirty_pages = || self.nodes.borrow().after(0).filter_map(Cached::node).any(|node| node.is_dirty());
+        let is_incomplete = system.is_storage_full() && has_dirty_pages();
+        system.commit().map_err(errno)?;
+        if is_incomplete { Err(ENOSPC) } else { Ok(()) }
     }
 }
 
 impl VolumeNode {
     /// Writes one run of dirty pages. Returns false if there are none, or if they must wait for space.
     fn write_run(&self, system: &mut System) -> bool {
-        let Some(pages) = self.pages.as_ref().filter(|_| !system.waits_for_space()) else { return false };
+        let Some(pages) = self.pages.as_ref().filter(|_| !system.is_storage_full()) else { return false };
         let Some((offset, bytes)) = pages.take_dirty(self.attributes.get().size) else { return false };
         if let Err(error) = system.write(self.number, offset, &bytes) {
             report!("linux: volume: cannot write inode {}: {error}", self.number);
@@ -148,18 +150,19 @@ impl VolumeNode {
 
     /// Writes a file that is about to replace another one. After an error, that one must stay.
     pub(super) fn write_before_rename(&self, system: &mut System) -> Answer<()> {
-        system.make_room().map_err(errno)?;
+        system.ensure_space().map_err(errno)?;
         self.write_back(system, true);
-        self.write_error().or(system.waits_for_space().then_some(ENOSPC)).map_or(Ok(()), Err)
+        self.write_error().or(system.is_storage_full().then_some(ENOSPC)).map_or(Ok(()), Err)
     }
 
     pub(super) fn make_durable(&self, data: bool) -> Answer<()> {
         self.write_most_back();
         let mut system = self.volume.lock_to_commit();
-        // If the storage runs full after this, the run that fails leaves an error.
-        system.make_room().map_err(errno)?;
+        // Full storage takes a deletion or a truncation, but no pages.
+        let _ = system.ensure_space();
         self.write_back(&mut system, !data);
-        let committed = system.commit().map_err(errno);
+        let written = if system.is_storage_full() && self.is_dirty() { Err(ENOSPC) } else { Ok(()) };
+        let committed = system.commit().map_err(errno).and(written);
         let has_failed = self.volume.failed.borrow_mut().remove(&self.number);
         let failed = has_failed.then(|| if system.device().was_full() { ENOSPC } else { EIO });
         self.error.take().or(failed).map_or(committed, Err)
