@@ -59,8 +59,12 @@ impl Store {
     /// This user's store, `pulled` in the [cache](super::cache::directory). Creates it if it is missing.
     pub fn open() -> anyhow::Result<Self> {
         let cache = super::cache::directory();
-        let directory =
-            cache.context("nowhere to keep an image: neither XDG_CACHE_HOME nor HOME is set")?.join("pulled");
+        Self::in_cache(&cache.context("nowhere to keep an image: neither XDG_CACHE_HOME nor HOME is set")?)
+    }
+
+    /// The store in another cache. Creates it if it is missing.
+    pub fn in_cache(cache: &Path) -> anyhow::Result<Self> {
+        let directory = cache.join("pulled");
         for part in ["names", "blobs", "roots"].map(|part| directory.join(part)) {
             // Images may be private.
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&part).map_err(|error| naming(&part, error))?;

@@ -89,7 +89,7 @@ fn a_volume_has_its_blocks_and_its_snapshot() {
 fn a_mark_tells_a_disk_from_its_earlier_image() {
     for stored in stored_since("0.8") {
         let stored = stored.with_arbiter("marked/catalogue");
-        let mut older = stored.start_node("marked/older-node");
+        let older = stored.start_node("marked/older-node");
         older.hears("that the volume waits", |line| line.contains("is older than").then_some(())).unwrap();
         drop(older);
         let _node = stored.start_node("marked/node");

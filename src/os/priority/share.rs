@@ -89,9 +89,8 @@ fn realtime_thread(id: libc::pid_t) -> Option<RealtimeThread> {
     let policy = unsafe { libc::sched_getscheduler(id) };
     let mut parameters = libc::sched_param { sched_priority: 0 };
     // SAFETY: the call writes one `sched_param`, which outlives it.
-    if policy & !libc::SCHED_RESET_ON_FORK != libc::SCHED_RR
-        || unsafe { libc::sched_getparam(id, &mut parameters) } != 0
-    {
+    let has_ended = unsafe { libc::sched_getparam(id, &mut parameters) } != 0;
+    if has_ended || policy & !libc::SCHED_RESET_ON_FORK != libc::SCHED_RR {
         return None;
     }
     let cpu_time = clock_gettime(ClockId::from_raw((!id << 3) | THREAD_CLOCK)).ok()?.into();

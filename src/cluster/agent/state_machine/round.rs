@@ -11,7 +11,6 @@ use crate::local_system::process::Process;
 use crate::records::placement::Placement;
 use crate::scheduling::scheduler::{Act, Place, boots_alone, decide_with};
 use crate::scheduling::sick_disk::Sickness;
-use crate::scheduling::times::Times;
 
 /// If an agent does not see its own write in the view within this time, it requests a full read.
 const SEEN_WITHIN_NS: u64 = 500_000_000;

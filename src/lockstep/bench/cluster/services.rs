@@ -75,7 +75,7 @@ fn provide_image(cluster: &Cluster) -> anyhow::Result<()> {
     write("manifest.json", json!([{ "Config": "config.json", "Layers": ["layer.tar"] }]))?;
     // No registry has this image, so nothing compares its digest.
     let digest = serde_json::from_value(format!("sha256:{:064}", 0).into())?;
-    unsafe { std::env::set_var("XDG_CACHE_HOME", cluster.home(OPERATOR).join(".cache")) }; let store = Store::open()?;
+    let store = Store::in_cache(&cluster.home(OPERATOR).join(".cache/lockstep"))?;
     store.import(&IMAGE.parse()?, digest, directory.path()).map(drop)
 }
 
