@@ -136,6 +136,11 @@ impl Image {
         self.medium.inodes()
     }
 
+    /// See [`Medium::lacks_room`].
+    pub(super) fn lacks_room(&self) -> bool {
+        self.medium.lacks_room()
+    }
+
     /// The export that the image is, if it is one.
     pub fn remote(&self) -> Option<&Remote> {
         self.medium.remote()

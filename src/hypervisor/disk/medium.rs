@@ -113,6 +113,11 @@ pub trait Medium: Send + Sync {
         VolumeInodes::new()
     }
 
+    /// Whether one of them takes writes only into its reserve for deletions. A flush succeeds then, but saves no data.
+    fn lacks_room(&self) -> bool {
+        false
+    }
+
     /// The export that this medium is, if it is one.
     fn remote(&self) -> Option<&Remote> {
         None

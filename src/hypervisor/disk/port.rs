@@ -309,9 +309,9 @@ impl DiskPort {
         self.shared.state().queue.unexecuted().0 > 0
     }
 
-    /// Whether a request has failed for lack of room since the last flush.
+    /// Whether a request has failed for lack of room since the last flush, or a volume is still full.
     pub(crate) fn is_full(&self) -> bool {
-        self.shared.state().is_full
+        self.shared.image.lacks_room() || self.shared.state().is_full
     }
 
     /// What the guest has last told this host of its inodes.

@@ -51,6 +51,8 @@ struct Slot {
     usage: Mutex<Option<[u64; 4]>>,
     /// Whether the last write that has failed found no space.
     was_full: AtomicBool,
+    /// Whether the last write outside of the reserve found no space.
+    lacks_room: AtomicBool,
     /// See [`RESERVED_WRITE`].
     reserved_write: Mutex<Option<u64>>,
     /// `None`: it does not grow by itself.
@@ -78,8 +80,12 @@ impl Slot {
 
     fn write(&self, bytes: &[u8], at: u64) -> io::Result<usize> {
         let (medium, end) = (self.holding(at, bytes.len() as u64)?, at + bytes.len() as u64);
-        let is_reserved = lock(&self.reserved_write).take_if(|reserved| *reserved == end).is_some();
-        if is_reserved { medium.write_to_reserve(bytes, at) } else { medium.write_outside_reserve(bytes, at) }
+        if lock(&self.reserved_write).take_if(|reserved| *reserved == end).is_some() {
+            return medium.write_to_reserve(bytes, at);
+        }
+        let written = medium.write_outside_reserve(bytes, at);
+        self.lacks_room.store(written.as_ref().is_err_and(is_full), SeqCst);
+        written
     }
 
     fn usage(&self) -> MutexGuard<'_, Option<[u64; 4]>> {
@@ -108,6 +114,10 @@ impl Slot {
     }
 }
 
+fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -119,9 +129,9 @@ impl Volumes {
     /// Gives the first slot to the first of these media, which have names, and so on.
     pub(super) fn new(media: impl IntoIterator<Item = (String, Box<dyn Growing>)>, grows: Grows) -> io::Result<Self> {
         let slot = |(name, medium): (String, _)| {
-            let (size, usage, was_full, reserved_write, unseen, limit) = Default::default();
+            let (size, usage, was_full, lacks_room, reserved_write, unseen, limit) = Default::default();
             let growth = grows(&name).then(Mutex::default);
-            let slot = Slot { name, medium, size, usage, was_full, reserved_write, growth, unseen, limit };
+            let slot = Slot { name, medium, size, usage, was_full, lacks_room, reserved_write, growth, unseen, limit };
             slot.renew_size(0).map(|_| slot)
         };
         media.into_iter().map(slot).collect::<io::Result<_>>().map(Volumes)
@@ -172,8 +182,7 @@ impl Medium for Volumes {
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<usize> {
         let (slot, at) = self.find(at)?;
         if !is_status(at, bytes) {
-            let is_full = |kind| matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
-            return slot.write(bytes, at).inspect_err(|error| slot.was_full.store(is_full(error.kind()), SeqCst));
+            return slot.write(bytes, at).inspect_err(|error| slot.was_full.store(is_full(error), SeqCst));
         }
         let field = |at: usize| bytes.get(at..).and_then(<[u8]>::first_chunk).copied().map_or(0, u64::from_le_bytes);
         if field(RESERVED_WRITE) == 0 {
@@ -233,6 +242,7 @@ impl Medium for Volumes {
             let run: Vec<_> = run.iter().map(|&(at, data)| (at % SLOT_BYTES, data)).collect();
             let end = run.iter().map(|(at, data)| at + data.len() as u64).max().unwrap_or(0);
             slot.holding(0, end)?.write_in_order(&run)?;
+            slot.lacks_room.store(false, SeqCst);
         }
         Ok(())
     }
@@ -261,6 +271,10 @@ impl Medium for Volumes {
             }
         };
         self.0.iter().map(usage).collect()
+    }
+
+    fn lacks_room(&self) -> bool {
+        self.0.iter().any(|slot| slot.lacks_room.load(SeqCst))
     }
 
     fn inodes(&self) -> VolumeInodes {

@@ -23,9 +23,10 @@ const SEEN_WITHIN: Duration = Duration::from_secs(10);
 
 /// Restore a VM's register that the arbiter has lost.
 ///
-/// That happens if the arbiter's directory is emptied or restored from a backup, or its ensemble is created anew. Without its register a VM
-/// continues to run, but neither host can take over from the other; `lockstep status` reports this. If the storage is
-/// only not mounted, or can be restored, do that instead: the VM notices it by itself.
+/// That happens if the arbiter's directory is emptied or goes back to an older copy, or its ensemble is created anew.
+/// Without its register a VM continues to run, but neither host can take over from the other; `lockstep status` reports
+/// this. If the storage is only not mounted, or its newest state can be restored, do that instead: the VM notices it by
+/// itself.
 ///
 /// Name every host that may have the VM. A host that is left out and comes back later could run the VM a second time.
 #[derive(Clone, Debug, clap::Args)]

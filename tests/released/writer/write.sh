@@ -4,6 +4,8 @@
 # contents.
 set -eu
 mkdir /stored
+# Storage nodes leave a part of their disk free.
+mount -t tmpfs -o size=16g tmpfs /stored
 cd /stored
 trap 'tail -n 20 /tmp/*.said' EXIT
 

@@ -57,8 +57,10 @@ impl Ensemble {
         self.running.lock().unwrap()[&id].clone()
     }
 
+    /// A leader whose disk hangs cannot store that it was deposed. It loses its majority before it counts as sick.
     fn leader(&self) -> u32 {
-        let leaders: Vec<u32> = (1..=MEMBERS).filter(|id| self.core(*id).leads().is_some()).collect();
+        let leads = |core: Arc<Core<Simulated>>| core.leads().is_some() && core.has_majority();
+        let leaders: Vec<u32> = (1..=MEMBERS).filter(|id| leads(self.core(*id))).collect();
         assert_eq!(leaders.len(), 1, "the leaders are {leaders:?}");
         leaders[0]
     }

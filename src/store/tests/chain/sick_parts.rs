@@ -137,7 +137,11 @@ fn outlasts_flapping(seed: u64, bug: Bug) -> Result<(), String> {
     world.run_for(0);
     let then = world.keep_writing(writer, 33 * SECOND);
     let (changes, culprits) = (world.run_for(0), world.culprits());
-    let is_named = matches!(culprits[..], [Culprit::Link(ends, Symptom::Outages { .. } | Symptom::LateAnswers { .. })] if ends.contains(&host) && ends.contains(&other));
+    let is_named = matches!(
+        culprits[..],
+        [Culprit::Link(ends, Symptom::Outages { .. } | Symptom::LateAnswers { .. })]
+            if ends.contains(&host) && ends.contains(&other)
+    );
     let case = format!("seed {seed}: {usual:?}, then {then:?} with {:?} and {culprits:?}", texts(&changes));
     if !is_named || !changes.is_empty() || 10 * then.writes < 8 * usual.writes {
         return Err(case);
