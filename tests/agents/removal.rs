@@ -71,7 +71,8 @@ fn a_host_that_returns_with_a_removed_vm_ends_it_and_leaves_the_new_one_alone() 
 #[test]
 fn each_injected_bug_is_found() {
     for (injected_bug, finding) in [
-        (InjectedBug::GenerationsRestart, "a removed VM"),
+        // The old primary passes for the new VM's, and would get a backup with the new disk.
+        (InjectedBug::GenerationsRestart, "backups of vm would get"),
         (InjectedBug::InAgent(Bug::OrphansStay), "an orphan is left"),
     ] {
         let panic = |seed| catch_unwind(|| run(seed, injected_bug)).err()?.downcast::<String>().ok();

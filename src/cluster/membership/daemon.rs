@@ -24,12 +24,12 @@ use tokio::time::{sleep, timeout};
 
 use super::clone_probe::CloneProbe;
 use super::local::{self, AGENT_OPTIONS, DATA, INSTANCE, MEMBER_PORT, Membership, PEER_PORT, VM_PORTS};
-use super::mirror::{self, Mirror};
+use super::mirror::Mirror;
 use super::notifier::{self, Notifier};
 use super::port::{self, Claim, News};
 use super::record::Arbiters;
 use super::reporter::Reporter;
-use super::{clones, copies, seats};
+use super::{adoption, clones, copies, seats};
 use crate::agent::process_table::processes_of;
 use crate::agent::shutdown::{Shutdown, end_all, end_node};
 use crate::local_system::background_io::Background;
@@ -92,7 +92,7 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
         if let Err(end) = catch_up(&me.id, probe.as_ref()).await {
             return anyhow::Ok(end);
         }
-        mirror::adopt_newer(&me.id).await?;
+        adoption::adopt_newer(&me.id).await?;
         let arbiters = Arbiters::open()?;
         let _ = for_newcomers.set(arbiters.clone());
         let announced = async {

@@ -8,30 +8,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::fs::{self, File};
+use std::fs;
 use std::io::Write;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use lockstep_arbiter::zookeeper::{Session, Sessions};
-use lockstep_ensemble::member::{Address, MemberId};
-use lockstep_ensemble::stored;
-use lockstep_ensemble::tree::{Tree, path};
-use lockstep_hypervisor::files::{create_private_directory, replace};
-use lockstep_transport::roster::{self, ARBITER_PORT, Roster};
-use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
+use lockstep_ensemble::tree::path;
+use lockstep_hypervisor::files::replace;
+use lockstep_transport::roster::{self, Roster};
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use zookeeper_client as zk;
 
-use super::local::{DATA, PEER_PORT, arbiter_directory};
-use super::port;
+use super::local::DATA;
 
 /// The file in [`DATA`] that has the mirror while the arbiter is away, so that it outlasts a restart of the daemon.
 const FILE: &str = "mirror.json";
@@ -42,11 +37,11 @@ const PAUSE: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Records {
     /// The ID of their cluster.
-    cluster: String,
+    pub cluster: String,
     /// The number of the newest change that they show.
-    zxid: i64,
+    pub zxid: i64,
     /// The data and the version of each node, by path.
-    nodes: BTreeMap<String, (Vec<u8>, i32)>,
+    pub nodes: BTreeMap<String, (Vec<u8>, i32)>,
 }
 
 /// A node's path, and what the arbiter has there.
@@ -189,50 +184,7 @@ fn unless_gone<T>(answer: Result<T, zk::Error>) -> Result<Option<T>, zk::Error> 
 }
 
 /// The ID of the member that has the cluster's only arbiter, the arbiter's number, and its address.
-fn sole_arbiter(roster: &Roster) -> Option<(&str, u32, IpAddr)> {
+pub fn sole_arbiter(roster: &Roster) -> Option<(&str, u32, IpAddr)> {
     let mut seats = roster.machines().filter_map(|(_, it, address)| Some((it.id.as_str(), it.seat?.number, address)));
     seats.next().filter(|_| seats.next().is_none())
-}
-
-/// If the member with this ID has the cluster's only arbiter, gives it the records of a mirror that are newer than its
-/// own. The arbiter must not run.
-pub async fn adopt_newer(id: &str) -> anyhow::Result<()> {
-    let roster = roster::current().unwrap_or_default();
-    let Some((_, number, address)) = sole_arbiter(&roster).filter(|(owner, ..)| *owner == id) else { return Ok(()) };
-    let others = Vec::from_iter(roster.machines().filter(|(_, member, _)| member.id != id));
-    if others.is_empty() {
-        return Ok(());
-    }
-    let directory = PathBuf::from(arbiter_directory(number));
-    // The arbiter reports damaged files itself.
-    let Ok(Some(own)) = spawn_blocking(move || stored::read(&directory)).await? else { return Ok(()) };
-    // The tree's last change has ended its sessions, and is not in the log. So no mirror has seen that number.
-    let asked = others.iter().map(|(name, _, at)| async {
-        let records = port::ask_for_records(*at, id, own.zxid()).await.ok()??;
-        (records.cluster == roster.cluster).then_some((*name, records))
-    });
-    let newest = join_all(asked).await.into_iter().flatten().max_by_key(|(_, records)| records.zxid);
-    let Some((name, records)) = newest else { return Ok(()) };
-    let adopted = spawn_blocking(move || replace_arbiter(number, address, &records)).await?;
-    adopted.with_context(|| format!("this host's disk is an earlier image, and cannot take the records of {name}"))?;
-    note!("this host's disk is an earlier image: its arbiter goes on with the newer records of {name}");
-    Ok(())
-}
-
-/// Replaces the directory of the arbiter with this number, in one step.
-fn replace_arbiter(number: u32, address: IpAddr, records: &Records) -> anyhow::Result<()> {
-    ensure!(records.nodes.keys().all(|at| path::is_valid(at)), "they have an invalid path");
-    let nodes = records.nodes.iter().map(|(at, (data, version))| (at.as_str(), data.clone().into(), *version));
-    let directory = PathBuf::from(arbiter_directory(number));
-    let other = directory.with_extension("other");
-    if other.exists() {
-        fs::remove_dir_all(&other)?;
-    }
-    create_private_directory(&other)?;
-    let member = MemberId { id: number, incarnation: getrandom::u64()? | 1 };
-    let [peer, client] = [PEER_PORT, ARBITER_PORT].map(|port| SocketAddr::new(address, port).to_string());
-    stored::create(&other, member, Address { peer, client }, &Tree::with_nodes(nodes, records.zxid))?;
-    renameat2(AT_FDCWD, &other, AT_FDCWD, &directory, RenameFlags::RENAME_EXCHANGE)?;
-    File::open(DATA)?.sync_all()?;
-    Ok(fs::remove_dir_all(&other)?)
 }

@@ -17,7 +17,7 @@
 //! | `clones` | finds out whether another machine already is a member |
 //! | `clone_probe` | the same on the local link, where both have one address |
 //! | `seats` | decides who runs an arbiter |
-//! | `mirror` | a copy of a sole arbiter's records, in case its host is restored from an image |
+//! | `mirror`, `adoption` | a copy of a sole arbiter's records, which it takes if its host is restored from an image |
 //! | `copies` | adds storage nodes to volumes, and takes them out |
 //! | `survey` | what a removal has to move, and where |
 //! | `daemon`, `service`, `unit` | the daemon, and how it is started |
@@ -26,6 +26,7 @@
 //! | `readdress` | gives members new addresses |
 //! | [`recover`] | makes a cluster of one host, after the others are lost |
 
+mod adoption;
 mod clone_probe;
 mod clones;
 mod connection;

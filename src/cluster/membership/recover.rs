@@ -35,7 +35,7 @@ use super::local::{self, DATA, Membership, PEER_PORT, arbiter_directory};
 use super::port::{self, News};
 use super::record::Record;
 use super::service::{self, Then};
-use super::{copies, seats};
+use super::{copies, reporter, seats};
 use crate::agent::process_table::processes_of;
 use crate::records::paths::Paths;
 use crate::state::View;
@@ -112,7 +112,10 @@ async fn check_others(id: &str) -> anyhow::Result<()> {
     let seated = roster.machines().filter(|(_, member, _)| member.seat.is_some());
     let asked = seated.map(|(name, _, address)| {
         let name = name.clone();
-        async move { Some((name, seats::who(address).await?.group.map(|_| seats::is_outdated(address))?.await)) }
+        async move {
+            seats::who(address).await?.group?;
+            Some((name, reporter::is_outdated(address).await))
+        }
     });
     let is_outdated: BTreeMap<String, bool> =
         JoinSet::from_iter(asked).join_all().await.into_iter().flatten().collect();

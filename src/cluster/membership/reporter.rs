@@ -2,17 +2,18 @@
 
 use std::collections::VecDeque;
 use std::io::{self, PipeWriter, Read, Write};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::future::OptionFuture;
+use lockstep_ensemble::net::Tcp;
+use lockstep_ensemble::raft::progress;
 use lockstep_transport::roster;
 
 use super::connection::closed_ports;
-use super::local::MEMBER_PORT;
-use super::seats;
+use super::local::{MEMBER_PORT, PEER_PORT};
 use crate::local_system::report::{DiskProbe, Failure, HostReport, Service};
 
 /// How much of the end of a process's output is searched for its last error.
@@ -72,10 +73,15 @@ impl Reporter {
     }
 }
 
+/// Whether the arbiter at this address has an earlier image as its disk, and has not caught up.
+pub async fn is_outdated(address: IpAddr) -> bool {
+    progress::is_outdated(&Tcp, &SocketAddr::new(address, PEER_PORT).to_string()).await
+}
+
 async fn has_outdated_arbiter(id: &str) -> bool {
     let roster = roster::current().unwrap_or_default();
     let own = roster.with_id(id).and_then(|(_, me)| me.seat.and(me.address));
-    OptionFuture::from(own.map(seats::is_outdated)).await == Some(true)
+    OptionFuture::from(own.map(is_outdated)).await == Some(true)
 }
 
 /// The machines of the roster to which this one cannot connect. One that refuses the connection was reached.

@@ -11,7 +11,7 @@ use lockstep_ensemble::log::entry::to_bincode;
 use lockstep_ensemble::net::Tcp;
 use lockstep_ensemble::peer::frame::Kind as Question;
 use lockstep_ensemble::peer::message::{ChangeError, Who};
-use lockstep_ensemble::raft::{group, progress};
+use lockstep_ensemble::raft::group;
 use lockstep_transport::roster::{Kind, Member, Roster, Seat, SeatState};
 
 use super::local::PEER_PORT;
@@ -116,11 +116,6 @@ fn fill_or_free(roster: &mut Roster, alive: &BTreeSet<String>) {
 /// What the arbiter at this address knows. `None`: it does not answer.
 pub async fn who(address: IpAddr) -> Option<Who> {
     group::ask(&Tcp, None, &SocketAddr::new(address, PEER_PORT).to_string(), Question::Who, vec![]).await.ok()
-}
-
-/// Whether the arbiter at this address has an earlier image as its disk, and has not caught up.
-pub async fn is_outdated(address: IpAddr) -> bool {
-    progress::is_outdated(&Tcp, &SocketAddr::new(address, PEER_PORT).to_string()).await
 }
 
 /// Takes the next step, if the arbiter of the member with this ID leads. Returns whether there was one.

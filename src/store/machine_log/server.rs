@@ -14,7 +14,6 @@ use super::{Addresses, Batch, MESSAGE_BYTES, NodeId, Token};
 use crate::chain::storage::Version;
 use crate::clock::boot_clock_ns;
 use crate::link::{NodeConnection, Outgoing};
-use crate::marks::Marks;
 use crate::wire::{Caller, FrameError, put, read};
 use lockstep_os::maxima::maximum;
 use lockstep_transport::Stream;
@@ -181,8 +180,8 @@ impl Logs {
 
     /// The marks of the open logs, and how far this node has them. This never waits for the disk, so a log that does is
     /// left out.
-    pub(crate) fn marks_and_ends(&self) -> (Marks, Marks) {
-        let (mut marks, mut ends) = (Marks::new(), Marks::new());
+    pub(crate) fn marks_and_ends(&self) -> (BTreeMap<u64, Version>, BTreeMap<u64, Version>) {
+        let (mut marks, mut ends) = (BTreeMap::new(), BTreeMap::new());
         for (number, thread) in &self.numbers().open {
             let Ok(log) = thread.log.try_lock() else { continue };
             let Ok(ServedLog { node, .. }) = &*log else { continue };

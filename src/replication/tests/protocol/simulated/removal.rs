@@ -2,7 +2,7 @@
 
 use lockstep_arbiter::removed::RemovedVms;
 use lockstep_arbiter::{Claim, Expected};
-use lockstep_replication::claim::OwnPair;
+use lockstep_replication::claim::{OwnPair, Question};
 use lockstep_replication::{backup, primary};
 
 use super::Broken;
@@ -83,6 +83,14 @@ impl World {
     pub(super) fn expected_by(&self, pair: OwnPair, generation: Option<u64>) -> Expected {
         let compares_numbers = self.is_released(Released::Replicas) || self.bug == InjectedBug::AnyWinnerWillDo;
         if compares_numbers { generation.into() } else { pair.expects(generation) }
+    }
+
+    /// Whether this is the claim of a boot, which replaces whatever it has read, and only a floor could fence. Commands of
+    /// 0.8 record none, so such a claim must not be in flight across their removal.
+    pub(super) fn needs_missing_floor(&self, pair: OwnPair, question: Question) -> bool {
+        let Question::Claim { expected, .. } = question else { return false };
+        let is_of_pair = matches!(pair.expects(expected), Expected::OwnPair { .. });
+        !is_of_pair && self.is_removed() && self.is_released(Released::Commands)
     }
 
     /// If its removal was recorded, no replica waits for the arbiter for ever.

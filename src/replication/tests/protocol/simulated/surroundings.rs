@@ -144,6 +144,9 @@ impl World {
     }
 
     fn answer(&mut self, (host, life, other): (u64, u64, u64), question: Question, pair: OwnPair) -> Answer {
+        if self.needs_missing_floor(pair, question) {
+            return Answer::Unreachable;
+        }
         let held = self.register.as_ref().map(|claim| claim.generation);
         // Any running member answers a read with the data that it has.
         let up: Vec<usize> = (0..self.members.len()).filter(|member| self.members[*member].up).collect();
