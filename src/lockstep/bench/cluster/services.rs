@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use lockstep_image::cache::BELOW_CACHE_HOME;
 use lockstep_image::store::Store;
 use nix::sys::signal::Signal;
 use serde_json::{Map, Value, json};
@@ -75,7 +76,7 @@ fn provide_image(cluster: &Cluster) -> anyhow::Result<()> {
     write("manifest.json", json!([{ "Config": "config.json", "Layers": ["layer.tar"] }]))?;
     // No registry has this image, so nothing compares its digest.
     let digest = serde_json::from_value(format!("sha256:{:064}", 0).into())?;
-    let store = Store::in_cache(&cluster.home(OPERATOR).join(".cache/lockstep"))?;
+    let store = Store::in_cache(&cluster.home(OPERATOR).join(".cache").join(BELOW_CACHE_HOME))?;
     store.import(&IMAGE.parse()?, digest, directory.path()).map(drop)
 }
 
