@@ -100,7 +100,7 @@ fn a_restored_host_forms_no_majority_with_the_witness() {
 fn the_first_of_two_hosts_takes_the_newer_records_of_the_second() {
     let mut site = Site::with(&["b"]);
     site.take_image("a");
-    site.computers.run("you", "lockstep volume create later --size 16M");
+    site.computers.run("you", "lockstep volume create later --size 16M --chain 1,2");
     site.computers.run("you", "lockstep exec db -- sh -c 'echo kept >/tmp/memory'");
     site.write("echo new");
     site.computers.crash("a");

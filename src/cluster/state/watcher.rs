@@ -5,7 +5,7 @@
 //! lockstep's sessions do not outlive their connections anyway.
 //!
 //! The rate of changes and the cost of a view both grow with the number of VMs, and so does the number of replicas that
-//! follow [their neighbours](Following::members). So changes are gathered for a time that grows with it too.
+//! follow their neighbours. So changes are gathered for a time that grows with it too.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Tells a member whose disk is an earlier image from one that only lags.
 //!
-//! The leader tells all members how many committed entries each one has stored. They keep these [`Positions`] with their
+//! The leader tells all members how many committed entries each one has stored. They keep these positions with their
 //! next entries. No member ever drops a committed entry, so one whose log is shorter than its position has gone back. It
 //! may have forgotten entries that only it and an absent member had, so its vote counts for no majority.
 //!

@@ -125,6 +125,8 @@ struct Gap {
     fence: Token,
     /// It has caught up when it has the entries below this number. `None`: no writer has said how many are durable.
     until: Option<u64>,
+    /// The number of records with which the node reached `until`.
+    records: Option<u64>,
 }
 
 /// The state machine of a storage node, for one log.
@@ -154,7 +156,7 @@ impl Node {
     /// configuration at the arbiter, above which it can have promised nothing. It answers a seal with
     /// [`ReplyBody::SealedWithGap`] until a writer has sent it all that is durable.
     pub fn go_back(&mut self, fence: Token) {
-        self.gap.get_or_insert(Gap { fence, until: None });
+        self.gap.get_or_insert(Gap { fence, until: None, records: None });
     }
 
     /// Whether it has [gone back](Self::go_back), and not caught up.
@@ -200,8 +202,17 @@ impl Node {
                 self.acknowledge(out);
             }
         }
-        let is_stable = self.stable >= self.written;
-        self.gap.take_if(|gap| is_stable && gap.until.is_some_and(|until| self.state.log.end >= until));
+        self.close_gap();
+    }
+
+    /// Ends the gap once the entries that fill it are stable. Later records do not count: a busy node always has some
+    /// that are not stable.
+    fn close_gap(&mut self) {
+        let Some(gap) = &mut self.gap else { return };
+        let is_filled = gap.until.is_some_and(|until| self.state.log.end >= until);
+        // A full disk takes records back.
+        gap.records = is_filled.then(|| gap.records.map_or(self.written, |records| records.min(self.written)));
+        self.gap.take_if(|gap| gap.records.is_some_and(|records| records <= self.stable));
     }
 
     /// Learns from a request how far a node with a gap must get.

@@ -107,7 +107,8 @@ fn disks_that_go_back_among_other_faults_lose_nothing_and_catch_up() {
         let world = run(seed, InjectedBug::Nothing);
         assert!(world.broken.is_empty(), "seed {seed}: {:?}", world.broken);
         let mut members = world.configuration.members().filter_map(|member| world.machines.get(&member.node));
-        assert!(members.all(|it| !it.is_up || !it.node.has_gap()), "seed {seed}: a node never catches up");
+        let behind = members.find(|it| it.is_up && it.node.has_gap()).map(|it| &it.node);
+        assert!(behind.is_none(), "seed {seed}: a node never catches up: {behind:?}\n{}", world.describe());
     }
     let found = (0..5000).find(|seed| run(*seed, InjectedBug::CountOldDisk).broken.contains_key(&Broken::Lost));
     println!("CountOldDisk: seed {}", found.expect("no schedule finds it"));

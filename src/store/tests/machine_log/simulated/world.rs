@@ -229,7 +229,7 @@ impl World {
     }
 
     /// Who has what, for a schedule that came to a stop.
-    fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         let mut text = format!("told {}, snapshot before entry {}", self.told.len(), self.snapshot.len());
         for (node, machine) in &self.machines {
             text += &format!("\n{node:?}, full {}: {:?}", machine.node.is_full(), machine.node.state());
