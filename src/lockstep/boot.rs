@@ -6,9 +6,6 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
-use lockstep_cluster::spec::boot::{self as program, LinuxBoot, Unkept};
-use lockstep_cluster::spec::kernel::address_argument;
-use lockstep_cluster::spec::launch::{Card, Guest, Launch, Processor, Root};
 use lockstep_hypervisor::disk::port::DiskPort;
 use lockstep_hypervisor::net::spec::{Backend, NetSpec};
 use lockstep_hypervisor::net::user;
@@ -19,8 +16,10 @@ use lockstep_machine::machine::snapshot::{Boot, CpuidLeaf};
 use lockstep_machine::machine::{Revision, cpuid, memory, vcpu};
 use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_machine::stock;
-
-use crate::guest;
+use lockstep_spec::boot as program;
+use lockstep_spec::boot::{LinuxBoot, Unkept};
+use lockstep_spec::kernel::address_argument;
+use lockstep_spec::launch::{Card, Guest, Launch, Processor, Root};
 
 /// The boot of the VM `name`, whose launch has been [checked](Launch::check). `disk`: its disk, opened.
 pub fn boot(name: &str, launch: &Launch, disk: Option<&DiskPort>, unkept: Unkept) -> anyhow::Result<Boot> {
@@ -30,11 +29,16 @@ pub fn boot(name: &str, launch: &Launch, disk: Option<&DiskPort>, unkept: Unkept
     let arguments = || launch.arguments.join(" ") + &addresses(net.as_ref(), name_servers);
     let (what, image, command_line, root) = match &launch.guest {
         Guest::Application(name) => {
-            guest::check_not_removed(name, &launch.arguments)?;
-            match guest::find(name) {
+            lockstep_guests::check_not_removed(name, &launch.arguments)?;
+            match lockstep_guests::find(name) {
                 Some(app) => {
                     app.check(&launch.arguments)?;
-                    (name.clone(), guest::IMAGE.to_vec(), format!("{name} {}", arguments()).trim_end().into(), None)
+                    (
+                        name.clone(),
+                        lockstep_guests::IMAGE.to_vec(),
+                        format!("{name} {}", arguments()).trim_end().into(),
+                        None,
+                    )
                 }
                 None => (name.clone(), read_image(Path::new(name))?, arguments(), None),
             }
@@ -44,10 +48,10 @@ pub fn boot(name: &str, launch: &Launch, disk: Option<&DiskPort>, unkept: Unkept
             let linux = linux_program(launch, root, disk, unkept)?;
             let command_line = linux_command_line(launch, &linux, kernel.is_none(), net.as_ref(), name_servers, &lan);
             anyhow::ensure!(
-                !cfg!(demo),
+                lockstep_guests::has_linux(),
                 "this is the build of scripts/demo, which runs no Linux programs: cargo build --release"
             );
-            let image = kernel.as_deref().map_or_else(|| Ok(guest::LINUX.to_vec()), read_image)?;
+            let image = kernel.as_deref().map_or_else(|| Ok(lockstep_guests::LINUX.to_vec()), read_image)?;
             let what = kernel.as_ref().map_or("the Linux program".into(), |path| path.display().to_string());
             (what, image, command_line, Some(linux.root))
         }
@@ -141,7 +145,7 @@ pub(crate) fn processor(launch: &Launch, revision: Revision) -> anyhow::Result<V
 fn read_image(path: &Path) -> anyhow::Result<Vec<u8>> {
     let name = path.to_string_lossy();
     if !path.exists() && !name.contains(['/', '.']) {
-        let names: Vec<_> = guest::APPS.iter().map(|app| app.name).collect();
+        let names: Vec<_> = lockstep_guests::APPS.iter().map(|app| app.name).collect();
         bail!("there is no guest application `{name}`: use one of {}, or the path of an ELF image", names.join(", "));
     }
     // It must fit into the first frame of a log.

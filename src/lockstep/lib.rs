@@ -1,4 +1,4 @@
-//! lockstep: a fault-tolerant virtual machine. A backup host replays the guest's execution, and takes over when the
+//! lockstep: a fault-tolerant virtual machine. A standby host replays the guest's execution, and takes over when the
 //! primary host fails.
 //!
 //! It consists of layers. A crate uses only the crates that are listed before it. The same holds for the modules of
@@ -16,52 +16,35 @@
 //! | [`lockstep_replication`] | the protocol between primary and backup, as state machines without I/O |
 //! | [`lockstep_hypervisor`] | runs one host: the machine, the back ends of its devices, and the protocol |
 //! | [`lockstep_compose`] | reads Compose files |
-//! | [`lockstep_cluster`] | many VMs and hosts: records, placement, agents |
+//! | [`lockstep_guests`] | contains the built-in guest images, whose sources are in `guest/` |
+//! | [`lockstep_tree`] | copies file trees between directories, volumes, backups and guests |
+//! | [`lockstep_spec`] | what a VM's owner wants, how that is stored, and how it boots |
+//! | [`lockstep_cluster`] | the records of many hosts and VMs, and the choice of hosts |
+//! | [`lockstep_docker`] | clients of the Docker Engine, links to its networks, and a service's `docker.sock` |
+//! | [`lockstep_operations`] | protects, stops and updates one VM, reads its logs, and makes volumes and networks |
+//! | [`lockstep_backup`] | snapshots, schedules, rollbacks and restic repositories |
+//! | [`lockstep_agent`] | the daemons of a host, and how hosts join and leave |
+//! | [`lockstep_health`] | says what is wrong: findings, notifications, the web page and the metrics |
+//! | `lockstep_service` | turns a Compose service into a VM's settings, and says whether it can work there |
+//! | `lockstep_project` | runs a Compose project, and moves it from and to Docker |
+//! | [`lockstep_admin`] | upgrades, the search for a name, and pruning |
+//! | [`lockstep_testbed`] | starts hosts, pairs and clients on one machine, for the demo, the benchmarks and the tests |
+//! | `lockstep_bench` | the benchmarks of `lockstep bench` |
 //! | `lockstep` | the commands |
-//!
-//! `src/compat` keeps the names of released packages working, as a crate's module `released` and its hidden
-//! re-exports do for released items. `guest/` has what runs in a guest.
 //!
 //! The modules of this crate:
 //!
 //! | module | what it does |
 //! | --- | --- |
-//! | [`guest`] | contains the built-in guest images (sources in `guest/`) |
 //! | `boot` | turns a launch into what a machine boots |
-//! | [`testbed`] | starts hosts, pairs and clients on one machine, for the demo, the benchmarks and the tests |
 //! | `trial` | lets a host prove that it replays, before it runs a VM |
-//! | [`mod@bench`] | the benchmarks of `lockstep bench` |
-//! | [`web`] | the HTTP server of `--http`: the page, the JSON API, and the metrics |
 //! | [`cli`] | the command line; one file for each command |
 
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
-#![cfg_attr(demo, allow(dead_code, reason = "the benchmarks use it"))]
 
 #[macro_use(note)]
 extern crate lockstep_hypervisor;
 
-#[cfg(not(demo))]
-pub mod bench;
-#[cfg(demo)]
-mod bench {
-    pub mod statistics;
-}
 mod boot;
 pub mod cli;
-#[cfg(test)]
-#[path = "../../tests/support/damage.rs"]
-mod damage;
-pub mod guest;
-pub mod testbed;
 mod trial;
-#[cfg(feature = "http")]
-pub mod web;
-
-#[doc(hidden)]
-pub use {
-    lockstep_arbiter::{self as arbiter, versioned_file},
-    lockstep_cluster::{self as cluster, agent},
-    lockstep_hypervisor::{console, debug, disk, execution, host, migration, net, output, process},
-    lockstep_machine::{image, log, machine, os},
-    lockstep_replication as replication,
-};

@@ -6,7 +6,8 @@ use std::net::Ipv4Addr;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-use lockstep::cluster::files::{self, Directory, FilesError, Server};
+use lockstep_cluster::files;
+use lockstep_cluster::files::{Directory, FilesError, Server};
 use xxhash_rust::xxh3::xxh3_128;
 
 async fn serve(data: &Path) -> String {

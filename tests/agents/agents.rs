@@ -19,18 +19,17 @@
 
 use std::collections::BTreeMap;
 
-use lockstep::agent::decide;
-use lockstep::agent::scheduler::Act;
-use lockstep::agent::times::Times;
-use lockstep::arbiter::Claim;
-use lockstep::cluster::placement::Placement;
-use lockstep::cluster::process::Process;
-use lockstep::cluster::records::{Host, Replica};
-use lockstep::cluster::spec::{Guest, Log, Spec};
-use lockstep::cluster::view::{HostView, Versioned, View, Vm};
-use lockstep::console::status::Role;
-use lockstep::replication::ReleaseOn;
-use lockstep::replication::phase::Phase;
+use lockstep_arbiter::Claim;
+use lockstep_cluster::local_system::process::Process;
+use lockstep_cluster::records::placement::Placement;
+use lockstep_cluster::records::{Host, Replica};
+use lockstep_cluster::scheduling::scheduler::{Act, decide};
+use lockstep_cluster::scheduling::times::Times;
+use lockstep_cluster::state::{HostView, Versioned, View, Vm};
+use lockstep_hypervisor::status::Role;
+use lockstep_replication::ReleaseOn;
+use lockstep_replication::phase::Phase;
+use lockstep_spec::{Guest, Log, Spec};
 use seeds::seeds;
 use support::Random;
 

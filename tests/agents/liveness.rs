@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use lockstep::agent::advice::advice;
-use lockstep::agent::scheduler::{Act, decide};
-use lockstep::agent::times::Times;
-use lockstep::cluster::records::{Failure, Host};
-use lockstep::cluster::spec::{Guest, Log, Spec};
-use lockstep::replication::ReleaseOn;
+use lockstep_cluster::records::{Failure, Host};
+use lockstep_cluster::scheduling::advice::advice;
+use lockstep_cluster::scheduling::scheduler::{Act, decide};
+use lockstep_cluster::scheduling::times::Times;
+use lockstep_replication::ReleaseOn;
+use lockstep_spec::{Guest, Log, Spec};
 use seeds::seeds;
 use support::Random;
 

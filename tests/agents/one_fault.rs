@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use lockstep::agent::state_machine::{Bug, Sickness};
-use lockstep::cluster::records::Host;
-use lockstep::cluster::spec::{Card, Guest, Log, Spec};
-use lockstep::replication::ReleaseOn;
+use lockstep_agent::state_machine::{Bug, Sickness};
+use lockstep_cluster::records::Host;
+use lockstep_replication::ReleaseOn;
+use lockstep_spec::{Card, Guest, Log, Spec};
 use seeds::seeds;
 use support::Random;
 

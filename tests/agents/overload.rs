@@ -4,10 +4,10 @@
 //! The model is in `agent_simulator/overload.rs`. `LOCKSTEP_SEED=n` repeats one run, and `LOCKSTEP_ROUNDS=n` sets the
 //! number of runs.
 
-use lockstep::agent::state_machine::Bug;
-use lockstep::cluster::records::Host;
-use lockstep::cluster::spec::{Guest, Log, Spec};
-use lockstep::replication::ReleaseOn;
+use lockstep_agent::state_machine::Bug;
+use lockstep_cluster::records::Host;
+use lockstep_replication::ReleaseOn;
+use lockstep_spec::{Guest, Log, Spec};
 use seeds::seeds;
 use support::Random;
 

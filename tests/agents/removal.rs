@@ -3,11 +3,11 @@
 
 use std::panic::catch_unwind;
 
-use lockstep::agent::state_machine::Bug;
-use lockstep::cluster::records::Host;
-use lockstep::cluster::spec::{Guest, Log, Spec};
-use lockstep::cluster::view::Condition;
-use lockstep::replication::ReleaseOn;
+use lockstep_agent::state_machine::Bug;
+use lockstep_cluster::records::Host;
+use lockstep_cluster::state::Condition;
+use lockstep_replication::ReleaseOn;
+use lockstep_spec::{Guest, Log, Spec};
 use seeds::seeds;
 use support::Random;
 

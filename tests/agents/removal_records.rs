@@ -1,10 +1,10 @@
 //! Tests how the records tell a VM from an earlier one of the same name, also beside commands of release 0.8.
 
-use lockstep::arbiter::Claim;
-use lockstep::cluster::records::Replica;
-use lockstep::cluster::state::removals::FirstRecords;
-use lockstep::cluster::view::{View, Vm};
-use lockstep::console::status::Role;
+use lockstep_arbiter::Claim;
+use lockstep_cluster::records::Replica;
+use lockstep_cluster::state::removals::FirstRecords;
+use lockstep_cluster::state::{View, Vm};
+use lockstep_hypervisor::status::Role;
 
 fn claim(generation: u64) -> Option<Claim> {
     Some(Claim { generation, host: 1, host_name: "a".into(), shared_with: None, control: None })

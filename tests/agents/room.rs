@@ -1,9 +1,9 @@
 //! Tests that in a full cluster, running comes before protection.
 
-use lockstep::cluster::records::Host;
-use lockstep::cluster::spec::{Guest, Log, Spec};
-use lockstep::cluster::view::Condition;
-use lockstep::replication::ReleaseOn;
+use lockstep_cluster::records::Host;
+use lockstep_cluster::state::Condition;
+use lockstep_replication::ReleaseOn;
+use lockstep_spec::{Guest, Log, Spec};
 use support::Random;
 
 use crate::agent_simulator::world::{InjectedBug, World};

@@ -1,11 +1,11 @@
 //! Tests that agents do not take a VM for lost while its last replica saves the recording of a crash.
 
-use lockstep::agent::times::Times;
-use lockstep::cluster::records::Replica;
-use lockstep::cluster::spec::Spec;
-use lockstep::cluster::view::{Versioned, View, Vm};
-use lockstep::console::status::Role;
+use lockstep_cluster::records::Replica;
+use lockstep_cluster::scheduling::times::Times;
+use lockstep_cluster::state::{Versioned, View, Vm};
 use lockstep_hypervisor::keeper::Limits;
+use lockstep_hypervisor::status::Role;
+use lockstep_spec::Spec;
 
 #[test]
 fn a_vm_is_not_lost_however_long_its_recording_takes() {

@@ -1,14 +1,13 @@
 //! Tests when agents ask for a planned switch, and that they do not take it for the loss of the old primary.
 
-use lockstep::agent::decide;
-use lockstep::agent::scheduler::Act;
-use lockstep::agent::times::Times;
-use lockstep::cluster::placement::Placement;
-use lockstep::cluster::records::{Host, Replica};
-use lockstep::cluster::spec::Spec;
-use lockstep::cluster::view::{HostView, Versioned, View, Vm};
-use lockstep::console::status::Role;
-use lockstep::replication::phase::Phase;
+use lockstep_cluster::records::placement::Placement;
+use lockstep_cluster::records::{Host, Replica};
+use lockstep_cluster::scheduling::scheduler::{Act, decide};
+use lockstep_cluster::scheduling::times::Times;
+use lockstep_cluster::state::{HostView, Versioned, View, Vm};
+use lockstep_hypervisor::status::Role;
+use lockstep_replication::phase::Phase;
+use lockstep_spec::Spec;
 
 /// What the agent of `b` does when its replica, the backup of `a` so far, reports this role and state.
 fn acts(role: Role, state: Phase) -> Vec<Act> {

@@ -9,12 +9,13 @@
 
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use lockstep::testbed::ensemble::{Arbiters, Kind, Port, Settings};
-use lockstep::testbed::process::Process;
 use lockstep_ensemble::net::Tcp;
+use lockstep_testbed::ensemble::{Arbiters, Kind, Port, Settings};
+use lockstep_testbed::process::Process;
 use nix::sys::signal::Signal;
 use support::{Random, background, count_from, eventually, lockstep_path, seed};
 use workload::client::Client;

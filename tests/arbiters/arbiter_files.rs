@@ -1,11 +1,13 @@
 //! Tests register files, opened by their URI, with the tests for all kinds of arbiters.
 //! `tests/arbiters/arbiter_register.rs` has the tests that are specific to files.
 
-use crate::kinds::{self, Place};
-use lockstep::arbiter::register::RegisterFile;
 use std::fs;
 use std::path::PathBuf;
+
+use lockstep_arbiter::register::RegisterFile;
 use tempfile::TempDir;
+
+use crate::kinds::{self, Place};
 
 /// A new directory for registers.
 struct Directory(TempDir);

@@ -5,8 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-use lockstep::testbed::ensemble::{Arbiters, Kind};
-use lockstep::testbed::process::Process;
+use lockstep_testbed::ensemble::{Arbiters, Kind};
+use lockstep_testbed::process::Process;
 use nix::sys::signal::Signal;
 use support::etcd::Etcd;
 use support::load::{Job, Load, kills};
@@ -156,7 +156,8 @@ fn is_needed_only_to_go_on_alone(mut arbiter: Arbiter) {
     let mut load = Load::begin(Job::Typing, pair.console(), &mut random);
     load.work_for(Duration::from_millis(50), &mut random);
     (0..3).for_each(|member| arbiter.member(member).kill());
-    let heartbeats = |status: &lockstep::console::status::Status| Some((status.heartbeats_received, status.uptime_ms));
+    let heartbeats =
+        |status: &lockstep_hypervisor::status::Status| Some((status.heartbeats_received, status.uptime_ms));
     let (before, since_ms) = pair.says(0, "its heartbeats", heartbeats);
     load.work_for(Duration::from_millis(200), &mut random);
     pair.says(0, "more heartbeats", |status| {

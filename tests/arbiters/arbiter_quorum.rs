@@ -4,9 +4,10 @@
 //! answer. Without a majority there is no answer, and no claim is won.
 
 mod debians_zookeeper {
+    use lockstep_testbed::ensemble::Kind;
+
     use crate::kinds::quorum;
     use crate::kinds::zookeeper::{self, Ensemble};
-    use lockstep::testbed::ensemble::Kind;
 
     zookeeper::promises!(Kind::Debian);
 
@@ -17,9 +18,10 @@ mod debians_zookeeper {
 }
 
 mod our_own_arbiters {
+    use lockstep_testbed::ensemble::Kind;
+
     use crate::kinds::quorum;
     use crate::kinds::zookeeper::{self, Ensemble};
-    use lockstep::testbed::ensemble::Kind;
 
     zookeeper::promises!(Kind::Lockstep);
 }

@@ -4,20 +4,22 @@
 //! A damaged register is never treated as an empty one. `src/arbiter/tests/interleavings/register.rs` checks every
 //! order of the calls of several claimants.
 
-use crate::kinds::{self, Uri, claim, contender};
-use lockstep::arbiter::register::{Flaw, RegisterFile};
-use lockstep::arbiter::{Arbiter, ArbiterError, Claim, Verdict};
-use lockstep::versioned_file::{Directory, Folder};
-use nix::sys::signal::Signal;
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
-use nix::unistd::Pid;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
+use std::{fs, io};
+
+use lockstep_arbiter::register::{Flaw, RegisterFile};
+use lockstep_arbiter::versioned_file::{Directory, Folder};
+use lockstep_arbiter::{Arbiter, ArbiterError, Claim, Verdict};
+use nix::sys::signal::Signal;
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::unistd::Pid;
 use tempfile::TempDir;
+
+use crate::kinds::{self, Uri, claim, contender};
 
 const VM: &str = "vm";
 
@@ -407,7 +409,7 @@ fn storage_that_is_not_there_and_names_that_are_none_are_errors() {
     for name in ["", "a/b", "a\nb", &"x".repeat(300)] {
         assert!(matches!(register.read(name), Err(ArbiterError::Name { .. })), "{name:?}");
     }
-    let longest = "x".repeat(lockstep::arbiter::MAX_NAME);
+    let longest = "x".repeat(lockstep_arbiter::MAX_NAME);
     assert_eq!(register.compare_and_set(&longest, None, &claim(1, 1)).unwrap(), Verdict::Won, "its files have names");
     let liar = Claim { host_name: "a\ngeneration 9".into(), ..claim(1, 1) };
     assert!(matches!(register.compare_and_set(VM, None, &liar), Err(ArbiterError::Name { .. })));

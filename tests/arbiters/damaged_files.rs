@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::PathBuf;
 
-use lockstep::arbiter::Verdict;
-use lockstep::testbed::ensemble::{Arbiters, Kind};
+use lockstep_arbiter::Verdict;
+use lockstep_testbed::ensemble::{Arbiters, Kind};
 
 use crate::kinds::{self, claim};
 

@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use lockstep::testbed::pair::words;
-use lockstep::testbed::process::{Process, lockstep};
-use lockstep::testbed::site::{Site, Visit, guests_address};
+use lockstep_testbed::pair::words;
+use lockstep_testbed::process::{Process, lockstep};
+use lockstep_testbed::site::{Site, Visit, guests_address};
 use support::eventually;
 
 fn run(mut command: Command, directory: &Path) -> Output {

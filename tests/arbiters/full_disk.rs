@@ -2,12 +2,12 @@
 
 use std::process::Command;
 
-use lockstep::arbiter::SharedValue;
-use lockstep::arbiter::uri::ArbiterUri;
-use lockstep::arbiter::zookeeper::Sessions;
-use lockstep::arbiter::zookeeper::value::Value;
-use lockstep::testbed::ensemble::{Port, four_letters};
-use lockstep::testbed::process::{Process, program};
+use lockstep_arbiter::SharedValue;
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_arbiter::zookeeper::Sessions;
+use lockstep_arbiter::zookeeper::value::Value;
+use lockstep_testbed::ensemble::{Port, four_letters};
+use lockstep_testbed::process::{Process, program};
 use support::eventually;
 
 #[test]

@@ -5,13 +5,13 @@ use std::net::{Ipv4Addr, Shutdown, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use lockstep::cluster::spec::Spec;
-use lockstep::cluster::write::{Writer, Written};
-use lockstep::os::task::Runtime;
-use lockstep::testbed::ensemble::{Arbiters, Kind};
-use lockstep::testbed::proxy::{Carrier, Proxy};
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::Sessions;
+use lockstep_cluster::state::writer::{Writer, Written};
+use lockstep_os::task::Runtime;
+use lockstep_spec::Spec;
+use lockstep_testbed::ensemble::{Arbiters, Kind};
+use lockstep_testbed::proxy::{Carrier, Proxy};
 use support::recording::process::{lockstep, text};
 
 /// The codes of `multi` and of its first operation, `delete`. They follow a request's number.

@@ -9,13 +9,13 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::time::Duration;
 
-use lockstep::replication::phase::Phase;
-use lockstep::testbed::ensemble::{Arbiters, Kind, four_letters};
-use lockstep::testbed::pair::Vm;
 use lockstep_ensemble::tree::acl;
 use lockstep_ensemble::wire::jute::Write;
 use lockstep_ensemble::wire::request::op;
 use lockstep_ensemble::wire::stat::write_acl;
+use lockstep_replication::phase::Phase;
+use lockstep_testbed::ensemble::{Arbiters, Kind, four_letters};
+use lockstep_testbed::pair::Vm;
 use support::console::status;
 use support::eventually;
 
@@ -164,8 +164,14 @@ fn a_slow_hello_keeps_no_backup_out() {
     let channel = primary.channel().unwrap();
     let mut slow = TcpStream::connect(&channel).expect("the primary listens");
     let mut hello = Vec::new();
-    lockstep::log::frame::encode(lockstep::log::frame::FrameKind::Hello, 0, 0, &[0; 10_000], &mut hello)
-        .expect("a frame");
+    lockstep_machine::log::frame::encode(
+        lockstep_machine::log::frame::FrameKind::Hello,
+        0,
+        0,
+        &[0; 10_000],
+        &mut hello,
+    )
+    .expect("a frame");
     std::thread::spawn(move || {
         for byte in hello {
             if slow.write_all(&[byte]).is_err() {

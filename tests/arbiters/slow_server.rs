@@ -3,15 +3,16 @@
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lockstep::arbiter::ensemble::PATIENCE;
-use lockstep::arbiter::uri::ArbiterUri;
-use lockstep::arbiter::zookeeper::Sessions;
-use lockstep::testbed::ensemble::{Arbiters, Kind};
-use lockstep::testbed::process::Process;
+use lockstep_arbiter::ensemble::PATIENCE;
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_arbiter::zookeeper::Sessions;
+use lockstep_testbed::ensemble::{Arbiters, Kind};
+use lockstep_testbed::process::Process;
 use nix::sys::signal::Signal;
 use support::eventually;
 

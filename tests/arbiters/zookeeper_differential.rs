@@ -13,7 +13,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Instant;
 
-use lockstep::testbed::ensemble::{Arbiters, Kind, Settings};
+use lockstep_testbed::ensemble::{Arbiters, Kind, Settings};
 use support::{Random, count_from, seed};
 
 const PROGRAMS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/arbiters/zookeeper");

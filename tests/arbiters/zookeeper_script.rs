@@ -7,8 +7,8 @@
 
 use std::net::SocketAddr;
 
-use lockstep::os::task::Runtime;
-use lockstep::testbed::ensemble::{Arbiters, Kind, Settings};
+use lockstep_os::task::Runtime;
+use lockstep_testbed::ensemble::{Arbiters, Kind, Settings};
 use support::count_from;
 use zookeeper_client::{Acls, Client, CreateMode};
 

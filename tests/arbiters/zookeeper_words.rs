@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use lockstep::testbed::ensemble::{Arbiters, Kind, Settings, four_letters};
+use lockstep_testbed::ensemble::{Arbiters, Kind, Settings, four_letters};
 use support::{background, eventually};
 use zookeeper_client::{Acls, Client, CreateMode};
 

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Read};
 use std::process::Stdio;
 
-use lockstep::testbed::process::{confine, lockstep};
+use lockstep_testbed::process::{confine, lockstep};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 

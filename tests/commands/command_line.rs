@@ -6,11 +6,11 @@ use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Command, Output};
 
-use lockstep::guest;
-use lockstep::log::frame::{self, FrameKind};
-use lockstep::replication::message::{Envelope, Head, Hello, Kind, Message, Refusal, Role};
-use lockstep::replication::{Identity, Settings};
-use lockstep::testbed::process::Process;
+use lockstep_machine::log::frame;
+use lockstep_machine::log::frame::FrameKind;
+use lockstep_replication::message::{Envelope, Head, Hello, Kind, Message, Refusal, Role};
+use lockstep_replication::{Identity, Settings};
+use lockstep_testbed::process::Process;
 use support::recording::image::image;
 use support::recording::process::{lockstep, path, spawn, start, text};
 use support::{lockstep_path, recording};
@@ -74,8 +74,8 @@ fn guests_that_are_none() {
     let run = |guest: &Path, says: &[&str]| assert_refused(&["run", "--detached", "--guest", path(guest)], says);
     run(&file("text.elf", b"#!/bin/sh\necho no guest\n"), &["text.elf", "ELF"]);
     run(&file("empty.elf", b""), &["empty.elf", "ELF"]);
-    run(&file("cut.elf", &guest::IMAGE[..guest::IMAGE.len() / 2]), &["cut.elf", "ELF"]);
-    run(&file("header.elf", &guest::IMAGE[..40]), &["header.elf", "ELF"]);
+    run(&file("cut.elf", &lockstep_guests::IMAGE[..lockstep_guests::IMAGE.len() / 2]), &["cut.elf", "ELF"]);
+    run(&file("header.elf", &lockstep_guests::IMAGE[..40]), &["header.elf", "ELF"]);
     let mut nameless = image(&[0xf4]);
     let note = nameless.windows(4).position(|bytes| bytes == b"Xen\0").expect("its note");
     nameless[note] = b'Y';
@@ -214,7 +214,7 @@ fn a_host_without_kvm_says_so_when_it_is_asked_for() {
 
 /// A hello message that is compatible with the program under test.
 fn hello(role: Role) -> Hello {
-    let cpu = lockstep::machine::cpuid::CpuKind::of(&recording::machine::boot("").cpuid).to_string();
+    let cpu = lockstep_machine::machine::cpuid::CpuKind::of(&recording::machine::boot("").cpuid).to_string();
     let me = Identity::new("lockstep", 7, "peer", &cpu).expect("names");
     Hello::new(role, &me, &Settings::default())
 }

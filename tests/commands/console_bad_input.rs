@@ -1,24 +1,27 @@
 //! Tests that invalid data on the console port only affects the connection that sent it, which gets a specific error or
 //! its answer. It also tests a client with a faulty server.
 
-use crate::console::cluster::{Host, Owner};
-use lockstep::console::buffer::ConsoleBuffer;
-use lockstep::console::client::{Client, Options, What};
-use lockstep::console::server::{ATTACHED_MAX, Requester, serve_connection};
-use lockstep::console::wire::{
-    Answer, Attach, Attached, ClientMessage, Command, NotLive, Reader, Refusal, ServerMessage, Start, WireError,
-};
-use lockstep::log::frame::HEADER_BYTES;
-use lockstep::os::task::Runtime;
-use lockstep::replication::output_gate::Protection;
-use proptest::prelude::*;
-use proptest::strategy::ValueTree;
-use proptest::test_runner::TestRunner;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+use lockstep_hypervisor::console::buffer::ConsoleBuffer;
+use lockstep_hypervisor::console::client::{Client, Options, What};
+use lockstep_hypervisor::console::server::{ATTACHED_MAX, serve_connection};
+use lockstep_hypervisor::console_port::wire::{
+    Answer, Attach, Attached, ClientMessage, Command, NotLive, Reader, Refusal, ServerMessage, Start, WireError,
+};
+use lockstep_hypervisor::control::handler::Requester;
+use lockstep_machine::log::frame::HEADER_BYTES;
+use lockstep_os::task::Runtime;
+use lockstep_replication::output_gate::Protection;
+use proptest::prelude::*;
+use proptest::strategy::ValueTree;
+use proptest::test_runner::TestRunner;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+
+use crate::console::cluster::{Host, Owner};
 
 const CASES: u32 = 20_000;
 
@@ -113,7 +116,7 @@ fn server_messages() -> Vec<u8> {
         peer: Some("127.0.0.1:1".into()),
     };
     for message in [
-        ServerMessage::NotLive(NotLive { role: lockstep::console::status::Role::Backup, peer: None }),
+        ServerMessage::NotLive(NotLive { role: lockstep_hypervisor::status::Role::Backup, peer: None }),
         ServerMessage::Attached(attached),
         ServerMessage::Output { position: 0, bytes: b"output" },
         ServerMessage::Gap(9),

@@ -7,15 +7,14 @@ use std::net::TcpListener;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::{Arc, Mutex};
 
-use lockstep::log::frame::VERSION;
-use lockstep::replication::output_gate::Protection;
-use lockstep::testbed::ensemble::Port;
+use lockstep_machine::log::frame::VERSION;
+use lockstep_replication::output_gate::Protection;
+use lockstep_testbed::ensemble::Port;
 use nix::pty::{OpenptyResult, openpty};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::termios::{Termios, tcgetattr};
 use nix::unistd::Pid;
-use support::eventually;
-use support::{Random, lockstep_path};
+use support::{Random, eventually, lockstep_path};
 
 use crate::console::cluster::{self, Guest, Host, Log, Vcpu};
 

@@ -3,13 +3,14 @@
 //!
 //! The test uses the real sessions and input tables without sockets, with random schedules.
 
-use lockstep::console::input::{InputError, InputTable};
-use lockstep::console::session::Session;
-use lockstep::console::wire::{Attached, Start};
-use lockstep::machine::interface::ConsoleInput;
+use std::collections::{BTreeMap, VecDeque};
+
+use lockstep_hypervisor::console::input::{InputError, InputTable};
+use lockstep_hypervisor::console::session::Session;
+use lockstep_hypervisor::console_port::wire::{Attached, Start};
+use lockstep_machine::machine::interface::ConsoleInput;
 use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
-use std::collections::{BTreeMap, VecDeque};
 
 /// The byte that session `id` types at `offset`.
 fn key(id: u64, offset: u64) -> u8 {
@@ -343,8 +344,11 @@ fn wrong_offers_are_named() {
     assert_eq!(table.offer(1, u64::MAX, b"xy"), Err(InputError::Gap { queued: 0, offset: u64::MAX }));
     table.detach(1);
     assert_eq!(table.offer(1, 0, b"x"), Err(InputError::NotAttached(1)));
-    let elsewhere =
-        lockstep::console::wire::Attach { unacknowledged: 7, sent: 9, ..Session::new(2, Start::At(0)).attach() };
+    let elsewhere = lockstep_hypervisor::console_port::wire::Attach {
+        unacknowledged: 7,
+        sent: 9,
+        ..Session::new(2, Start::At(0)).attach()
+    };
     assert_eq!(table.attach(&elsewhere), Err(InputError::OtherMachine { session: 2, known: 0, claimed: 7 }));
 }
 
@@ -358,7 +362,7 @@ fn what_is_not_in_the_log_is_dropped_when_a_host_goes_live() {
     table.logged(&input, 0);
     table.drop_queued();
     assert_eq!((table.waiting_bytes(), table.take(64)), (0, None));
-    let attach = lockstep::console::wire::Attach { sent: 4, ..session.attach() };
+    let attach = lockstep_hypervisor::console_port::wire::Attach { sent: 4, ..session.attach() };
     assert_eq!(table.attach(&attach), Ok(1), "the client sends the rest again");
 }
 

@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lockstep::console::client::{Client, Keyboard, Options, What};
-use lockstep::console::control;
-use lockstep::console::status::Role;
-use lockstep::replication::output_gate::{Gated, Protection};
+use lockstep_hypervisor::console::client::{Client, Keyboard, Options, What};
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::status::Role;
+use lockstep_replication::output_gate::{Gated, Protection};
 use support::Random;
 use tokio::time::Instant;
 
@@ -149,7 +149,7 @@ async fn settle(host: &Host) {
     // Wakes every connection, so that it checks for data to send.
     host.console.set_peer(None);
     for _ in 0..5 {
-        control::status(&host.address(), Duration::from_secs(10)).await.unwrap();
+        request::status(&host.address(), Duration::from_secs(10)).await.unwrap();
     }
 }
 
@@ -167,9 +167,9 @@ async fn no_byte_leaves_before_it_is_released_and_input_is_safe_no_earlier() {
     host.console.input_logged(&input, 0);
     host.console.output(1, b"held");
     host.console.output(2, b"more");
-    host.console.ended(3, &lockstep::machine::interface::EndReason::Stopped);
+    host.console.ended(3, &lockstep_machine::machine::interface::EndReason::Stopped);
     settle(&host).await;
-    let status = control::status(&host.address(), Duration::from_secs(10)).await.unwrap();
+    let status = request::status(&host.address(), Duration::from_secs(10)).await.unwrap();
     assert_eq!((status.console.held_bytes, status.console.outputs_held, status.entries), (8, 2, 5));
     assert!(tokio::time::timeout(Duration::ZERO, keyboard.safe()).await.is_err(), "no entry is released yet");
     host.console.release(1);

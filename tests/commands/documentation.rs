@@ -162,7 +162,7 @@ fn each_benchmark_has_its_method() {
     let page = Page::read("docs/reference/benchmarks.md").prose;
     let (_, rest) = page.split_once("<!-- begin: lockstep bench --markdown -->").expect("the table's first marker");
     let (_, methods) = rest.split_once("<!-- end -->").expect("the table's last marker");
-    let names = lockstep::bench::MEASUREMENTS.iter().map(|measurement| format!("`{}`", measurement.name));
+    let names = lockstep_bench::MEASUREMENTS.iter().map(|measurement| format!("`{}`", measurement.name));
     assert_none(&names.filter(|name| !methods.contains(name)).collect::<Vec<_>>());
 }
 
@@ -219,7 +219,7 @@ fn commands_are_understood() {
         let is_followed = is_guide(&page) || FOLLOWED.iter().any(|path| page.path == Path::new(path));
         let arbiter = steps.iter().find_map(|step| step.command.strip_prefix("export LOCKSTEP_ARBITER="));
         // The members of a cluster have this default.
-        let arbiter = arbiter.or(Some(lockstep::arbiter::uri::OWN_CLUSTER));
+        let arbiter = arbiter.or(Some(lockstep_arbiter::uri::OWN_CLUSTER));
         for command in steps.iter().flat_map(|step| step.command.split(" && ")) {
             match command.split(' ').next().unwrap_or_default() {
                 "lockstep" if is_understood(command, arbiter) => understood += 1,

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use lockstep::testbed::cluster::{Cluster, OPERATOR};
 use lockstep_os::maxima;
+use lockstep_testbed::cluster::{Cluster, OPERATOR};
 use support::eventually;
 use support::linux::busybox_image;
 

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// In these crates, a module uses only those before it in the table of its `lib.rs`.
-const ORDERED: [&str; 4] = ["machine", "hypervisor", "cluster", "lockstep"];
+const ORDERED: [&str; 6] = ["machine", "hypervisor", "cluster", "backup", "service", "lockstep"];
 
 /// The cycles that are left. Each is one mechanism whose parts share types. No further module may join one.
 const CYCLES: [(&str, &str); 8] = [
@@ -31,13 +31,10 @@ fn library(name: &str) -> String {
     fs::read_to_string(src().join(name).join("lib.rs")).expect("a library's root")
 }
 
-/// The code of a file without comments, unit tests and the re-exports of released paths. Those may use any module.
+/// The code of a file without comments and unit tests. Those may use any module.
 fn code(path: &Path) -> String {
     let text = fs::read_to_string(path).expect("a source file");
-    let mut parts =
-        text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default().split("#[doc(hidden)]\npub use ");
-    let first = parts.next().unwrap_or_default();
-    let code: String = [first].into_iter().chain(parts.filter_map(|part| Some(part.split_once(';')?.1))).collect();
+    let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     code.lines().map(|line| line.split("//").next().unwrap_or_default()).collect::<Vec<_>>().join("\n")
 }
 
@@ -149,24 +146,6 @@ fn nested_and_relative_imports_are_found() {
 }
 
 #[test]
-fn other_crates_are_called_by_their_own_names() {
-    for directory in fs::read_dir(src()).expect("the crates").flatten().map(|entry| entry.path()) {
-        let Ok(library) = fs::read_to_string(directory.join("lib.rs")) else { continue };
-        let is_own = |name: &str| directory.join(name).exists() || directory.join(format!("{name}.rs")).exists();
-        let mut files = Vec::new();
-        sources(&directory, &mut files);
-        for file in files {
-            for import in code(&file).split("crate::").skip(1) {
-                let name: String =
-                    import.chars().take_while(|letter| letter.is_lowercase() || *letter == '_').collect();
-                let is_module = import[name.len()..].starts_with("::") && library.contains(&name);
-                assert!(!is_module || is_own(&name), "{} imports crate::{name}", file.display());
-            }
-        }
-    }
-}
-
-#[test]
 fn crates_use_only_earlier_ones() {
     let crates = crates();
     for directory in fs::read_dir(src()).expect("the crates").flatten() {
@@ -204,9 +183,12 @@ fn modules_use_only_earlier_ones() {
 #[test]
 fn modules_form_no_cycles() {
     let mut wrong = Vec::new();
-    for name in crates() {
-        // In the cluster, this also holds inside each module.
-        for uses in uses(&name).iter().filter(|(parent, _)| parent.is_empty() || name == "cluster").map(|it| it.1) {
+    let crates = crates();
+    let place = |name: &str| crates.iter().position(|known| known == name);
+    for name in crates.clone() {
+        // In the crates of a cluster, this also holds inside each module.
+        let is_strict = (place("tree")..=place("admin")).contains(&place(&name));
+        for uses in uses(&name).iter().filter(|(parent, _)| parent.is_empty() || is_strict).map(|it| it.1) {
             for (module, used) in uses {
                 let is_known = |other: &str| {
                     let mut cycles = CYCLES.iter().filter(|(of, _)| *of == name);

@@ -9,8 +9,8 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use lockstep::testbed::eventually;
-use lockstep::testbed::process::{Process, confine, lockstep, program};
+use lockstep_testbed::eventually;
+use lockstep_testbed::process::{Process, confine, lockstep, program};
 
 /// CAP_DAC_OVERRIDE, to write files of other users, and CAP_SYS_NICE, for real-time priority.
 const FILES: u64 = 1 << 1;

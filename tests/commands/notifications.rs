@@ -1,4 +1,4 @@
-//! Tests of `lockstep cluster notify`. The decisions are simulated in `src/cluster/health/notifications/tests.rs`.
+//! Tests of `lockstep cluster notify`. The decisions are simulated in `src/health/notifications/tests.rs`.
 
 use serde_json::{Value, json};
 use support::computers::Computers;

@@ -8,7 +8,7 @@ mod sqlite;
 
 use std::time::Duration;
 
-use lockstep::testbed::process::program;
+use lockstep_testbed::process::program;
 use support::computers::Computers;
 use support::net::tellers::{Tellers, audit};
 use support::readme::{self, HOSTS};

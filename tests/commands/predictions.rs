@@ -18,7 +18,7 @@ mod sick_hosts;
 
 use std::time::{Duration, Instant, SystemTime};
 
-use lockstep::testbed::process::program;
+use lockstep_testbed::process::program;
 use serde_json::Value;
 use support::computers::{Computers, Layout};
 use support::net::tellers::{Tellers, audit};

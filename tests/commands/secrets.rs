@@ -1,7 +1,7 @@
 //! Plants a secret in every setting that takes text, and looks for it wherever lockstep shows something.
 
-use lockstep_cluster::spec::options::Options;
 use lockstep_hypervisor::settings::Table;
+use lockstep_spec::options::Options;
 use serde_json::{Value, json};
 use support::computers::{Computers, Layout};
 use support::receiver::Receiver;

@@ -7,7 +7,7 @@ use std::io::{Read, Write};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
-use lockstep::testbed::ensemble::Port;
+use lockstep_testbed::ensemble::Port;
 use nix::sys::signal::Signal;
 use support::recording::process::{self, lockstep, path, spawn, text};
 use support::{eventually, lockstep_path};

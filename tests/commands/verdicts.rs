@@ -1,6 +1,6 @@
-//! Tests `lockstep compose check`, and the warnings of `config`. `src/cluster/compose/verdict/tests.rs` has the rules.
+//! Tests `lockstep compose check`, and the warnings of `config`. `src/service/compatibility/tests.rs` has the rules.
 
-use lockstep::testbed::process::lockstep;
+use lockstep_testbed::process::lockstep;
 use serde_json::{Value, json};
 use support::computers::{Computers, Layout};
 use support::registry::Image;

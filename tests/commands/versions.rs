@@ -3,12 +3,12 @@
 use std::ops::RangeInclusive;
 use std::process::Command;
 
-use lockstep::cluster::versions::{Kind, ProcessVersion};
-use lockstep::replication::message as pair;
-use lockstep::testbed::process::{Process, lockstep, program};
-use lockstep_cluster::health::kernels::BootedBy;
 use lockstep_ensemble::peer::message as arbiters;
+use lockstep_health::kernels::BootedBy;
+use lockstep_health::versions::{Kind, ProcessVersion};
+use lockstep_replication::message as pair;
 use lockstep_store::wire as storage;
+use lockstep_testbed::process::{Process, lockstep, program};
 
 /// The version of a protocol that a program sends, and those that it accepts.
 type Spoken = (u32, RangeInclusive<u32>);
@@ -20,11 +20,7 @@ fn this_build_and_the_previous_release_accept_what_the_other_sends() {
         ("the logging channel", (pair::VERSION, pair::ACCEPTED), (9, 9..=9)),
         ("the arbiters' protocol", (arbiters::VERSION, arbiters::ACCEPTED), (1, 1..=1)),
         ("the storage nodes' protocol", (storage::FORMAT, storage::ACCEPTED), (2, 2..=2)),
-        (
-            "the cluster's records",
-            (lockstep::cluster::records::VERSION, 1..=lockstep::cluster::records::VERSION),
-            (1, 1..=1),
-        ),
+        ("the cluster's records", (lockstep_spec::document::VERSION, 1..=lockstep_spec::document::VERSION), (1, 1..=1)),
     ];
     for (name, (sends, accepts), (released_sends, released_accepts)) in protocols {
         assert!(accepts.contains(&sends) && accepts.contains(&released_sends), "{name}: a version is not accepted");

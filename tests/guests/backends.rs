@@ -5,8 +5,9 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Output};
 
-use lockstep::testbed::pair::words;
-use lockstep::testbed::process::{self, Process};
+use lockstep_testbed::pair::words;
+use lockstep_testbed::process;
+use lockstep_testbed::process::Process;
 use nix::sys::signal::{Signal, kill};
 use support::console::Console;
 use support::eventually;
@@ -80,7 +81,7 @@ fn recordings_of_the_built_in_guest_cross_between_kvm_and_process() {
 #[test]
 fn recordings_of_programs_cross_between_kvm_and_process() {
     let files = Files::new();
-    lockstep::guest::write_stress_image(&files.0.path().join("stress.img")).unwrap();
+    lockstep_guests::write_stress_image(&files.0.path().join("stress.img")).unwrap();
     let guests = ["--root shell.img -m 272 -- /bin/sh /work", "--root stress.img -m 272 -- /stress 3"];
     for guest in guests {
         files.exchange(KVM, PROCESS, guest);

@@ -4,9 +4,9 @@ use std::fs;
 use std::process::{Command, Output, Stdio};
 use std::time::UNIX_EPOCH;
 
-use lockstep::log::describe::Kind;
-use lockstep::log::file::LogReader;
-use lockstep::testbed::process;
+use lockstep_machine::log::describe::Kind;
+use lockstep_machine::log::file::LogReader;
+use lockstep_testbed::process;
 use tempfile::TempDir;
 
 const TICK_NS: u128 = 10_000_000;
@@ -96,7 +96,7 @@ fn a_snapshot_warns_of_settings_for_its_program() {
         ["run", "record --log log"].into_iter().flat_map(|it| settings.map(|setting| (it, setting)))
     {
         let words = format!("{command} --root root.img --from snapshot {setting}");
-        let output = lockstep::testbed::process::lockstep(words.split(' ')).output().unwrap();
+        let output = lockstep_testbed::process::lockstep(words.split(' ')).output().unwrap();
         // There is no such snapshot.
         crate::containers::failed(output.clone(), setting.split(' ').next().unwrap());
         crate::containers::failed(output, "--from");

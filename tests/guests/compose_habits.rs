@@ -5,7 +5,8 @@ use std::process::Command;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use lockstep::testbed::process::{self, Process};
+use lockstep_testbed::process;
+use lockstep_testbed::process::Process;
 use support::eventually;
 
 use crate::compose::{services, states};

@@ -7,9 +7,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use lockstep::testbed::agents::Agents;
-use lockstep::testbed::process::{self, Process};
 use lockstep_cluster::state::View;
+use lockstep_testbed::agents::Agents;
+use lockstep_testbed::process;
+use lockstep_testbed::process::Process;
 use nix::sys::signal::Signal;
 use serde_json::json;
 use support::eventually;

@@ -1,7 +1,8 @@
 //! Tests that the status, the metrics and the out-of-memory kill name the files that fill a guest's memory, and a volume
 //! that is short of inodes.
 
-use lockstep::testbed::process::{self, Process};
+use lockstep_testbed::process;
+use lockstep_testbed::process::Process;
 use support::linux::busybox_image;
 use support::recording::process::{lockstep, start, text};
 use support::{eventually, web};

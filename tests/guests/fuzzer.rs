@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use lockstep::testbed::process::lockstep;
+use lockstep_testbed::process::lockstep;
 use support::count_from;
 
 /// The longest run of one guest. Root's calls wear it out, and a short log is quick to replay.

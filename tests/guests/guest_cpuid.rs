@@ -3,10 +3,9 @@
 
 use std::path::Path;
 
-use lockstep::machine::Backend;
-use lockstep::machine::cpuid::CpuKind;
-use lockstep::machine::interface::EndReason;
-use lockstep::machine::{Machine, Tracking};
+use lockstep_machine::machine::cpuid::CpuKind;
+use lockstep_machine::machine::interface::EndReason;
+use lockstep_machine::machine::{Backend, Machine, Tracking};
 use support::recording::image::image;
 use support::recording::machine::{boot, boot_image};
 use support::recording::script::Script;

@@ -1,7 +1,7 @@
 //! Tests that the guest's runtime functions behave like those of a C library. The test runs in a guest, because on a
 //! host the real library is linked instead.
 
-use lockstep::machine::interface::EndReason;
+use lockstep_machine::machine::interface::EndReason;
 use support::recording::machine::{Recording, boot, record, replay};
 
 #[test]

@@ -8,8 +8,8 @@ use std::process::{Command, Output, Stdio};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use lockstep::testbed::agents::Agents;
-use lockstep::testbed::process;
+use lockstep_testbed::agents::Agents;
+use lockstep_testbed::process;
 use support::lockstep_path;
 use tar::{Builder, EntryType, Header};
 

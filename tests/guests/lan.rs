@@ -5,8 +5,9 @@ use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use lockstep::testbed::process::{self, Process};
-use lockstep::testbed::site::Site;
+use lockstep_testbed::process;
+use lockstep_testbed::process::Process;
+use lockstep_testbed::site::Site;
 use nix::sys::socket::{setsockopt, sockopt};
 use support::offline::go_offline;
 use support::{PATIENCE, eventually};

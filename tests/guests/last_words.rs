@@ -8,10 +8,11 @@ use std::os::unix::net::UnixListener;
 use std::process::Command;
 use std::time::Duration;
 
-use lockstep::os::task::Runtime;
-use lockstep::testbed::pair::{Vm, console, hear, words};
-use lockstep::testbed::process::{self, Process};
-use lockstep::testbed::site::{CLIENT, SERVER, Site, Visit, guests_address, net_option};
+use lockstep_os::task::Runtime;
+use lockstep_testbed::pair::{Vm, console, hear, words};
+use lockstep_testbed::process;
+use lockstep_testbed::process::Process;
+use lockstep_testbed::site::{CLIENT, SERVER, Site, Visit, guests_address, net_option};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, connect, setsockopt, socket, sockopt};
 use support::PATIENCE;
 use tempfile::TempDir;

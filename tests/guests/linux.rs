@@ -8,9 +8,10 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use lockstep::console::wire::{self, ClientMessage};
-use lockstep::log::file::LogReader;
-use lockstep::testbed::process::Process;
+use lockstep_hypervisor::console_port::wire;
+use lockstep_hypervisor::console_port::wire::ClientMessage;
+use lockstep_machine::log::file::LogReader;
+use lockstep_testbed::process::Process;
 use nix::sys::signal::Signal;
 use support::pair::{Pair, Setup};
 use support::{eventually, lockstep_path};

@@ -9,8 +9,8 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use lockstep::testbed::process::{Process, lockstep};
-use lockstep::testbed::site::Site;
+use lockstep_testbed::process::{Process, lockstep};
+use lockstep_testbed::site::Site;
 use support::lockstep_path;
 
 const CALLS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/guests/calls");

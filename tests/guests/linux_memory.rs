@@ -5,9 +5,9 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::process::{Command, Stdio};
 
-use lockstep::testbed::eventually;
-use lockstep::testbed::pair::{Host, words};
-use lockstep::testbed::process::Process;
+use lockstep_testbed::eventually;
+use lockstep_testbed::pair::{Host, words};
+use lockstep_testbed::process::Process;
 use support::lockstep_path;
 use support::pair::{Pair, Setup};
 use tempfile::TempDir;

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
-use lockstep::testbed::process::{Process, lockstep};
-use lockstep::testbed::site::Site;
+use lockstep_testbed::process::{Process, lockstep};
+use lockstep_testbed::site::Site;
 
 use crate::pods::{define, project, says};
 

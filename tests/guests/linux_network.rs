@@ -4,8 +4,9 @@
 use std::fs;
 use std::process::{Command, Stdio};
 
-use lockstep::testbed::process::{self, Process};
-use lockstep::testbed::site::{GUEST, Namespace, Site, guests_address, net_option};
+use lockstep_testbed::process;
+use lockstep_testbed::process::Process;
+use lockstep_testbed::site::{GUEST, Namespace, Site, guests_address, net_option};
 
 const EXCHANGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/guests/programs/exchanges.py");
 const PYTHON: &str = "/usr/bin/python3";

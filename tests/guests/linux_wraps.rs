@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use lockstep::machine::interface::EndReason;
-use lockstep::machine::root_image;
+use lockstep_machine::machine::interface::EndReason;
+use lockstep_machine::machine::root_image;
 use support::linux::compiled_image;
 use support::recording::machine::{Recording, read_log, record};
 use support::recording::process::{lockstep, path, text};

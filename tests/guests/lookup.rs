@@ -104,7 +104,7 @@ fn services_and_volumes_are_found_by_name_but_not_in_place_of_a_clusters() {
 
     let data = user.home.path().join("arbiter").display().to_string();
     let words = ["arbiter", "--id", "1", "--peers", "1=127.0.0.1:7710", "--data", &data];
-    let arbiter = lockstep::testbed::process::Process::lockstep("arbiter", None, words).unwrap();
+    let arbiter = lockstep_testbed::process::Process::lockstep("arbiter", None, words).unwrap();
     let in_cluster = |words: &str| user.run(words, &[("LOCKSTEP_ARBITER", "zk://127.0.0.1")]);
     eventually("the arbiter serves", || in_cluster("ps").status.success().then_some(()));
     assert_eq!([in_cluster("ps").stdout, in_cluster("ps -aq").stdout], [b""; 2]);

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use lockstep::testbed::process::Process;
+use lockstep_testbed::process::Process;
 use support::{eventually, lockstep_path};
 use tar::{Builder, EntryType, Header};
 

@@ -5,8 +5,9 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
-use lockstep::testbed::process::{self, Process};
-use lockstep::testbed::site::Site;
+use lockstep_testbed::process;
+use lockstep_testbed::process::Process;
+use lockstep_testbed::site::Site;
 use nix::sys::signal::Signal;
 use support::linux::{busybox_image, compiled_image};
 use support::offline::go_offline;

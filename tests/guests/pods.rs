@@ -340,7 +340,7 @@ fn the_kernel_carries_keys_out_unless_release_0_4_has_created_the_service() {
 #[test]
 fn the_guest_has_every_sysctl_that_is_accepted() {
     let user = User::with("busybox:1", &Image::busybox(json!({ "Env": ["PATH=/bin"] })));
-    let refusal = |text: &str| text.parse::<lockstep_cluster::spec::program::Sysctl>().unwrap_err();
+    let refusal = |text: &str| text.parse::<lockstep_spec::program::Sysctl>().unwrap_err();
     let names = refusal("a=1");
     for end in [0, 2] {
         let (mut options, mut files, mut expected) = (String::new(), String::new(), Vec::new());

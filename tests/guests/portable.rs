@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::process::Command;
 
-use lockstep::machine::cpu::Cpu;
-use lockstep::machine::interface::EndReason;
-use lockstep::machine::revision::Revision;
-use lockstep::machine::snapshot::Boot;
-use lockstep::machine::{cpuid, root_image, vcpu};
-use lockstep::testbed::process::program;
 use lockstep_abi::cpu::state::{AVX, LEGACY};
+use lockstep_machine::machine::cpu::Cpu;
+use lockstep_machine::machine::interface::EndReason;
+use lockstep_machine::machine::revision::Revision;
+use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::machine::{cpuid, root_image, vcpu};
+use lockstep_testbed::process::program;
 use support::linux::{compiled_image, is_software};
 use support::recording::machine::{Recording, read_log, record};
 use support::recording::process::{lockstep, path, text};

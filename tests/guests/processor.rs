@@ -2,11 +2,10 @@
 
 use std::path::Path;
 
-use lockstep::guest::write_stress_image;
-use lockstep::log::entry::Body;
-use lockstep::machine::Backend;
-use lockstep::machine::cpu::Cpu;
-use lockstep::machine::{cpuid, vcpu};
+use lockstep_guests::write_stress_image;
+use lockstep_machine::log::entry::Body;
+use lockstep_machine::machine::cpu::Cpu;
+use lockstep_machine::machine::{Backend, cpuid, vcpu};
 use support::linux::{UNREPLAYABLE, brought_or_compiled_image, compiled_image, is_software};
 use support::recording::machine::{read_log, write_log};
 use support::recording::process::{lockstep, path, start, text};

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 
-use lockstep::testbed::process::Process;
+use lockstep_testbed::process::Process;
 use serde_json::json;
 use support::eventually;
 use support::registry::{Image, Layer};

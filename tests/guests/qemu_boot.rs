@@ -1,9 +1,6 @@
 //! Tests that the guest is a standard PVH image that also runs on QEMU's emulated `microvm`, without lockstep's
 //! paravirtual page. This checks both the guest and lockstep's devices independently.
 
-use std::path::Path;
-
-use lockstep::guest;
 use lockstep_kernels::fnv::Fnv1a;
 use lockstep_kernels::work::Work;
 use support::qemu::Qemu;
@@ -101,7 +98,7 @@ fn interrupts_wait_while_they_are_off() {
 fn applications_are_as_described() {
     let (said, code) = Qemu::builtin("nonsense").finish();
     let offered: Vec<&str> = said.lines().filter_map(|line| line.strip_prefix("  ")).collect();
-    let described: Vec<&str> = guest::APPS.iter().map(|app| app.name).collect();
+    let described: Vec<&str> = lockstep_guests::APPS.iter().map(|app| app.name).collect();
     assert_eq!(offered, described);
     assert_eq!(code, 2);
 }
@@ -109,7 +106,7 @@ fn applications_are_as_described() {
 /// The example in `docs/advanced/writing-a-guest.md` runs.
 #[test]
 fn the_guides_example_runs() {
-    let image = std::fs::read(Path::new(env!("LOCKSTEP_HELLO_ELF"))).expect("built with this test");
+    let image = lockstep_guests::HELLO.to_vec();
     let mut qemu = Qemu::boot(&image, "world");
     qemu.expect("hello from \"world\"");
     qemu.expect("2 s, ");

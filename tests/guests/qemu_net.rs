@@ -20,7 +20,7 @@ fn own_network() {
     assert!(nix::unistd::geteuid().is_root(), "this test makes a network namespace and needs root");
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("a network namespace");
     for arguments in ["tuntap add dev tap0 mode tap", "address add 10.9.0.1/24 dev tap0", "link set tap0 up"] {
-        lockstep::testbed::process::run(&format!("ip {arguments}")).unwrap();
+        lockstep_testbed::process::run(&format!("ip {arguments}")).unwrap();
     }
 }
 

@@ -3,16 +3,16 @@
 
 use std::os::unix::process::CommandExt;
 
+use lockstep_hypervisor::console::client::Client;
+use lockstep_os::task::Runtime;
+use lockstep_testbed::pair::{Host, Vm, hear, words};
+use lockstep_testbed::process::{Process, lockstep};
 use nix::libc;
+use support::registry::Image;
 
 use crate::compose::Project;
 use crate::containers::User;
 use crate::linux::image;
-use lockstep::console::client::Client;
-use lockstep::os::task::Runtime;
-use lockstep::testbed::pair::{Host, Vm, hear, words};
-use lockstep::testbed::process::{Process, lockstep};
-use support::registry::Image;
 
 #[test]
 fn the_demo_counts_through_a_failover() {

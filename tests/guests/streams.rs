@@ -3,8 +3,8 @@
 use std::io::{Read, Write};
 use std::process::{Child, Command, Output, Stdio};
 
-use lockstep::testbed::process;
 use lockstep_kernels::random::Random;
+use lockstep_testbed::process;
 use support::eventually;
 use support::linux::busybox_image;
 use support::pair::{Pair, Setup};

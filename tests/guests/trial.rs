@@ -4,9 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use lockstep::testbed::agents::Agents;
-use lockstep::testbed::pair::words;
-use lockstep::testbed::process::{Process, lockstep_at, program, run};
+use lockstep_testbed::agents::Agents;
+use lockstep_testbed::pair::words;
+use lockstep_testbed::process::{Process, lockstep_at, program, run};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use support::eventually;

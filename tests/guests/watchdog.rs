@@ -1,7 +1,7 @@
 //! Tests the ends of a kernel that hangs: by the watchdog, and by a forced stop. `programs/hang.c` is the program.
 
-use lockstep::testbed::pair::{Host, words};
-use lockstep::testbed::process::Process;
+use lockstep_testbed::pair::{Host, words};
+use lockstep_testbed::process::Process;
 use support::linux::brought_or_compiled_image;
 use support::pair::{Pair, Setup};
 use support::recording::process::{lockstep, path, text};
@@ -116,6 +116,6 @@ fn long_a_successor_has_a_watchdog_and_a_requested_end_is_no_crash() {
 fn long_work_of_the_kernel_or_of_a_program_is_no_hang() {
     let (_directory, image) = image();
     let run = ["run", "-m", "272", "--root", &image, "--", "/program", "work", "1"];
-    let ran = lockstep::testbed::process::lockstep(run).stdin(std::process::Stdio::null()).output().unwrap();
+    let ran = lockstep_testbed::process::lockstep(run).stdin(std::process::Stdio::null()).output().unwrap();
     assert_eq!(ran.status.code(), Some(nix::libc::SIGALRM), "{}", text(&ran));
 }

@@ -6,18 +6,20 @@
 
 mod entries;
 
+use std::alloc::{GlobalAlloc, Layout, System};
+use std::cell::Cell;
+
 use entries::{log, number};
-use lockstep::log::codec::{CodecError, Decoder, Encoder};
-use lockstep::log::entry::{Body, Entry};
-use lockstep::log::file::{Ending, LogError, LogReader, LogWriter};
-use lockstep::log::frame::{self, FrameKind, HEADER_BYTES};
-use lockstep::machine::snapshot::{Boot, CpuidLeaf};
+use lockstep_machine::log::codec::{CodecError, Decoder, Encoder};
+use lockstep_machine::log::entry::{Body, Entry};
+use lockstep_machine::log::file::{Ending, LogError, LogReader, LogWriter};
+use lockstep_machine::log::frame;
+use lockstep_machine::log::frame::{FrameKind, HEADER_BYTES};
+use lockstep_machine::machine::snapshot::{Boot, CpuidLeaf};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
 use proptest::test_runner::RngSeed;
-use std::alloc::{GlobalAlloc, Layout, System};
-use std::cell::Cell;
 
 /// The system's allocator, which also records each thread's largest allocation.
 struct Watched;

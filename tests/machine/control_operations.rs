@@ -6,17 +6,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockstep::execution::Backends;
-use lockstep::execution::file_log::FileLog;
-use lockstep::execution::recorder::Recorder;
-use lockstep::host::vcpu_thread::VcpuThread;
-use lockstep::log::entry::{Body, Entry};
-use lockstep::log::file::LogWriter;
-use lockstep::machine::execution_point::ExecutionPoint;
-use lockstep::machine::interface::{Control, EndReason, Event};
-use lockstep::machine::safepoint::Safepoints;
-use lockstep::machine::{Machine, Tracking};
-use lockstep::os::host_events::HostEvents;
+use lockstep_hypervisor::execution::Backends;
+use lockstep_hypervisor::execution::file_log::FileLog;
+use lockstep_hypervisor::execution::recorder::Recorder;
+use lockstep_hypervisor::host::vcpu_thread::VcpuThread;
+use lockstep_machine::log::entry::{Body, Entry};
+use lockstep_machine::log::file::LogWriter;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::interface::{Control, EndReason, Event};
+use lockstep_machine::machine::safepoint::Safepoints;
+use lockstep_machine::machine::{Machine, Tracking};
+use lockstep_machine::os::host_events::HostEvents;
 use support::eventually;
 use support::recording::machine::{Terminal, boot, digests, read_log, replay};
 use support::recording::moving::replay_moving;
@@ -189,7 +189,7 @@ fn a_paused_machine_stands_still_and_its_clock_with_it() {
 
 /// Nanoseconds since 1970 UTC.
 fn wall_clock_ns() -> u64 {
-    lockstep::os::clock::wall_clock_ns()
+    lockstep_machine::os::clock::wall_clock_ns()
 }
 
 /// The guest's wall clock equals the host's after a pause and after a reset.

@@ -5,11 +5,12 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use lockstep_hypervisor::disk::faults::Dice;
+use lockstep_hypervisor::execution::Disk;
+use lockstep_machine::machine::blocks::{Completion, Operation, Outcome, Request};
+use lockstep_replication::output_gate::Protection;
+
 use crate::disk::host::{self, Host};
-use lockstep::disk::faults::Dice;
-use lockstep::execution::Disk;
-use lockstep::machine::blocks::{Completion, Operation, Outcome, Request};
-use lockstep::replication::output_gate::Protection;
 
 fn ask(disk: &Host, id: u64, operation: Operation) -> Outcome {
     disk.port.submit(id, vec![Request { id, operation }]);

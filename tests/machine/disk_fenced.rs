@@ -8,18 +8,19 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::disk::host::{self, Host, spec};
-use lockstep::disk::fence::Fences;
-use lockstep::disk::metadata::ImageMetadata;
-use lockstep::disk::open::Owner;
-use lockstep::disk::port::DiskPort;
-use lockstep::disk::spec::Mode;
-use lockstep::execution::Disk;
-use lockstep::machine::blocks::{Operation, Request};
-use lockstep::replication::output_gate::{Gated, Protection};
+use lockstep_hypervisor::disk::fence::Fences;
+use lockstep_hypervisor::disk::metadata::ImageMetadata;
+use lockstep_hypervisor::disk::open::Owner;
+use lockstep_hypervisor::disk::port::DiskPort;
+use lockstep_hypervisor::disk::spec::Mode;
+use lockstep_hypervisor::execution::Disk;
+use lockstep_machine::machine::blocks::{Operation, Request};
+use lockstep_replication::output_gate::{Gated, Protection};
 use nix::sys::signal::{Signal, kill, raise};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
+
+use crate::disk::host::{self, Host, spec};
 
 const SHARED: &str = ",cache=writeback";
 
@@ -245,20 +246,21 @@ fn a_damaged_newest_stamp_is_not_passed_over() {
 /// remove the file. A write lease shows whether a file is open.
 #[test]
 fn a_live_host_does_not_keep_its_metadata_file_open() {
-    use lockstep::disk::fence::{Fences, Fencing};
-    use lockstep::disk::metadata::ImageMetadata;
-    use nix::libc;
     use std::os::fd::AsRawFd;
+
+    use lockstep_hypervisor::disk::fence::{Fences, Fencing};
+    use lockstep_hypervisor::disk::metadata::ImageMetadata;
+    use nix::libc;
 
     let directory = tempfile::tempdir().unwrap();
     let fences = Fences::of(&directory.path().join("image.lockstep"));
     let take = |generation| {
-        let metadata = ImageMetadata::new("vm", lockstep::disk::spec::Mode::Shared).unwrap();
+        let metadata = ImageMetadata::new("vm", lockstep_hypervisor::disk::spec::Mode::Shared).unwrap();
         fences.take(&ImageMetadata { generation, ..metadata }, 0).unwrap().expect("it is the newest")
     };
     let (number, right) = take(1);
     // A process that another test is starting may have a descriptor of the new file for a moment.
-    lockstep::testbed::eventually("nobody has the file open", || {
+    lockstep_testbed::eventually("nobody has the file open", || {
         let file = std::fs::File::open(fences.path(number)).unwrap();
         // SAFETY: the descriptor is open, and the calls take only numbers.
         let lease = |kind: i32| unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, kind) } == 0;

@@ -6,11 +6,12 @@
 
 use std::path::{Path, PathBuf};
 
+use lockstep_hypervisor::execution::Disk;
+use lockstep_machine::machine::blocks::{Completion, Operation, Outcome, Request};
+use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_replication::output_gate::{Gated, Protection};
+
 use crate::disk::host::{self, Host};
-use lockstep::execution::Disk;
-use lockstep::machine::blocks::{Completion, Operation, Outcome, Request};
-use lockstep::os::clock::boot_clock_ns;
-use lockstep::replication::output_gate::{Gated, Protection};
 
 /// A read that shows that all earlier requests were checked: it is too long for the vCPU thread, and the disk threads
 /// check requests in order.

@@ -4,11 +4,12 @@
 use std::path::Path;
 use std::process::Command;
 
+use lockstep_hypervisor::disk::DiskError;
+use lockstep_hypervisor::execution::Disk;
+use lockstep_replication::output_gate::Protection;
+
 use crate::disk::guest::{Guest, SECTORS};
 use crate::disk::host::{self, Host};
-use lockstep::disk::DiskError;
-use lockstep::execution::Disk;
-use lockstep::replication::output_gate::Protection;
 
 fn qemu_img(arguments: &[&str], path: &Path) {
     let output = Command::new("qemu-img").args(arguments).arg(path).output().expect("qemu-img: install qemu-utils");

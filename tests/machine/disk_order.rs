@@ -4,10 +4,11 @@
 //! Random requests are compared with a model: with and without O_DIRECT, with short and slow system calls, and with a
 //! volatile cache that is flushed in random order.
 
+use lockstep_hypervisor::execution::Disk;
+use lockstep_replication::output_gate::Protection;
+
 use crate::disk::guest::{Guest, SECTORS};
 use crate::disk::host::{self, Host};
-use lockstep::execution::Disk;
-use lockstep::replication::output_gate::Protection;
 
 /// Runs a guest on an image with these settings, and compares the final image with the model.
 fn run(settings: &str, requests: u64, seed: u64) {

@@ -9,11 +9,11 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use lockstep::execution::{Disk, NoDisk};
-use lockstep::log::entry::{Body, Entry};
-use lockstep::machine::blocks::{Completions, Outcome};
-use lockstep::machine::interface::{EndReason, Halt};
-use lockstep::machine::snapshot::Boot;
+use lockstep_hypervisor::execution::{Disk, NoDisk};
+use lockstep_machine::log::entry::{Body, Entry};
+use lockstep_machine::machine::blocks::{Completions, Outcome};
+use lockstep_machine::machine::interface::{EndReason, Halt};
+use lockstep_machine::machine::snapshot::Boot;
 use support::Random;
 use support::recording::disk::{CONFIG, Manner, ReadingDisk, SlowDisk, Work};
 use support::recording::load::Load;

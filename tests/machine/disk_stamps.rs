@@ -5,14 +5,15 @@
 
 use std::path::Path;
 
+use lockstep_hypervisor::disk::DiskError;
+use lockstep_hypervisor::disk::metadata::MetadataError;
+use lockstep_hypervisor::disk::open::Owner;
+use lockstep_hypervisor::disk::port::DiskPort;
+use lockstep_hypervisor::execution::Disk;
+use lockstep_machine::machine::blocks::{Operation, Request};
+use lockstep_replication::output_gate::Protection::Unprotected;
+
 use crate::disk::host::{self, Host, spec};
-use lockstep::disk::DiskError;
-use lockstep::disk::metadata::MetadataError;
-use lockstep::disk::open::Owner;
-use lockstep::disk::port::DiskPort;
-use lockstep::execution::Disk;
-use lockstep::machine::blocks::{Operation, Request};
-use lockstep::replication::output_gate::Protection::Unprotected;
 
 const SEPARATE: &str = ",mode=separate";
 const SHARED: &str = ",cache=writeback";

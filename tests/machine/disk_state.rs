@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lockstep::execution::{Disk, DiskReplayError};
-use lockstep::machine::blocks::{Completions, Operation, Request, Requests};
-use lockstep::machine::interface::EndReason;
-use lockstep::machine::snapshot::Boot;
+use lockstep_hypervisor::execution::{Disk, DiskReplayError};
+use lockstep_machine::machine::blocks::{Completions, Operation, Request, Requests};
+use lockstep_machine::machine::interface::EndReason;
+use lockstep_machine::machine::snapshot::Boot;
 use support::recording::disk::{CONFIG, Manner, SlowDisk};
 use support::recording::machine::{Recording, boot, digests, read_log, record_with};
 use support::recording::moving::replay_moving_with;

@@ -4,10 +4,10 @@
 //! The requests in flight at a takeover are carried out, and the guest sees each one once. Changes that the dead host
 //! was not allowed to make have no effect. The next backup starts with the same disk contents.
 
-use lockstep::disk::DiskError;
-use lockstep::execution::{Disk, DiskReplayError};
-use lockstep::machine::blocks::{Completion, Operation, Outcome, Request};
-use lockstep::replication::output_gate::Protection;
+use lockstep_hypervisor::disk::DiskError;
+use lockstep_hypervisor::execution::{Disk, DiskReplayError};
+use lockstep_machine::machine::blocks::{Completion, Operation, Outcome, Request};
+use lockstep_replication::output_gate::Protection;
 use support::{count_from, seed};
 
 use crate::disk::host::{self, Host};

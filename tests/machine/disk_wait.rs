@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockstep::log::entry::Body;
-use lockstep::machine::interface::EndReason;
-use lockstep::machine::snapshot::Boot;
 use lockstep_abi::{port, virtio};
+use lockstep_machine::log::entry::Body;
+use lockstep_machine::machine::interface::EndReason;
+use lockstep_machine::machine::snapshot::Boot;
 use support::recording::disk::{CONFIG, Manner, SlowDisk};
 use support::recording::image::image;
 use support::recording::machine::{Recording, boot_image, read_log, record_with, replay};

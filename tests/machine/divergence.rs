@@ -7,13 +7,12 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use lockstep::guest;
-use lockstep::log::entry::{Answer, Body, Entry};
-use lockstep::machine::digest::Digest;
-use lockstep::machine::divergence::Difference;
-use lockstep::machine::execution_point::ExecutionPoint;
-use lockstep::machine::interface::EndReason;
-use lockstep::machine::snapshot::Boot;
+use lockstep_machine::log::entry::{Answer, Body, Entry};
+use lockstep_machine::machine::digest::Digest;
+use lockstep_machine::machine::divergence::Difference;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::interface::EndReason;
+use lockstep_machine::machine::snapshot::Boot;
 use support::recording::machine::{Ran, Recording, boot, read_log, record, replay, write_log};
 use support::recording::process::{lockstep, path, text};
 
@@ -254,12 +253,13 @@ fn loaded_at(image: &[u8], offset: usize) -> u64 {
 #[test]
 fn one_byte_of_memory() {
     let text = b"no application `";
-    let offset = guest::IMAGE.windows(text.len()).position(|bytes| bytes == text).expect("a text of the image");
+    let offset =
+        lockstep_guests::IMAGE.windows(text.len()).position(|bytes| bytes == text).expect("a text of the image");
     let recorded = computing();
     let log = recorded.changed(|boot, _| boot.image[offset] ^= 0x20);
     let first = recorded.entries.iter().position(|entry| matches!(entry.body, Body::Digest(_))).expect("a digest");
     let report = assert_caught_by_digest(&log.replay(), first);
-    let page = loaded_at(guest::IMAGE, offset) >> 12;
+    let page = loaded_at(lockstep_guests::IMAGE, offset) >> 12;
     let wanted = format!("memory: first differing page {page:#x} (address {:#x})", page << 12);
     assert!(report.ends_with(&wanted) && report.matches(';').count() == 0, "{report}\nwanted: {wanted}");
 }

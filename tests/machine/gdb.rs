@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use lockstep::testbed::ensemble::Port;
+use lockstep_testbed::ensemble::Port;
 use support::recording::process::{lockstep, path, start, text};
 use tempfile::TempDir;
 
@@ -152,7 +152,7 @@ fn the_first_program_of_an_earlier_kernel_is_debugged() {
     let images = tempfile::tempdir().expect("a directory");
     let image = images.path().join("root");
     assert!(lockstep(&["image", "make", path(&image), path(recorded.directory.path())]).status.success());
-    let mut kernel = lockstep::guest::LINUX.to_vec();
+    let mut kernel = lockstep_guests::LINUX.to_vec();
     let mark = kernel.windows(16).position(|bytes| bytes == lockstep_abi::inquiry::MARK).expect("the mark");
     kernel[mark] = 0;
     let file = recorded.directory.path().join("kernel");

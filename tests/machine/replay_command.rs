@@ -6,11 +6,11 @@
 
 use std::process::Command;
 
-use lockstep::log::entry::{Answer, Body};
-use lockstep::machine::interface::EndReason;
-use lockstep::machine::revision::Revision;
-use lockstep::machine::snapshot::Boot;
-use lockstep::machine::{cpuid, vcpu};
+use lockstep_machine::log::entry::{Answer, Body};
+use lockstep_machine::machine::interface::EndReason;
+use lockstep_machine::machine::revision::Revision;
+use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::machine::{cpuid, vcpu};
 use nix::sys::signal::Signal;
 use support::recording::machine::{Recording, boot, digests, read_log, record, write_log};
 use support::recording::process::{lockstep, path, spawn, start, text};
@@ -64,7 +64,7 @@ fn the_log_of_a_killed_recorder_replays_to_its_end() {
     let file = directory.path().join("killed.log");
     let arguments = ["record", "--detached", "--digest-interval", "5", "--log", path(&file), "--guest", "mix"];
     let recorder = start(&[&arguments[..], &["--", "11", "1000000", "hz=1000"]].concat());
-    let boot_bytes = lockstep::guest::IMAGE.len() as u64;
+    let boot_bytes = lockstep_guests::IMAGE.len() as u64;
     eventually("the log to grow", || std::fs::metadata(&file).ok().filter(|file| file.len() > boot_bytes + (16 << 10)));
     recorder.signal(Signal::SIGKILL);
     let output = recorder.output().unwrap();

@@ -8,12 +8,13 @@
 
 use std::path::Path;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use lockstep::log::entry::Body;
-use lockstep::machine::interface::{EndReason, Halt};
+use lockstep_machine::log::entry::Body;
+use lockstep_machine::machine::interface::{EndReason, Halt};
 use support::Random;
 use support::recording::load::Load;
 use support::recording::machine::{Ran, Recording, boot, digests, read_log, record, replay};

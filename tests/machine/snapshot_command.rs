@@ -5,12 +5,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use lockstep::log::entry::Body;
-use lockstep::log::file::LogReader;
-use lockstep::machine::Tracking;
-use lockstep::migration::snapshot;
-use lockstep::migration::state::GuestState;
-use lockstep::testbed::process::Process;
+use lockstep_hypervisor::migration::snapshot;
+use lockstep_hypervisor::migration::state::GuestState;
+use lockstep_machine::log::entry::Body;
+use lockstep_machine::log::file::LogReader;
+use lockstep_machine::machine::Tracking;
+use lockstep_testbed::process::Process;
 use support::eventually;
 use support::recording::machine::{digests, read_log};
 use support::recording::moving::differences;

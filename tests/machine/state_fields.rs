@@ -1,12 +1,12 @@
 //! Tests that a machine can be restored from every valid state, with every register, and from no invalid one. An
 //! invalid state causes a specific error and never a panic. No state is captured in the middle of an instruction.
 
-use lockstep::machine::devices::DeviceStateError;
-use lockstep::machine::execution_point::ExecutionPoint;
-use lockstep::machine::interface::{EndReason, Event, Halt};
-use lockstep::machine::snapshot::{Boot, MachineState, SafepointState, StateError};
-use lockstep::machine::vcpu::KvmError;
-use lockstep::machine::{Backend, Blank, Machine, MachineError, Tracking};
+use lockstep_machine::machine::devices::DeviceStateError;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::interface::{EndReason, Event, Halt};
+use lockstep_machine::machine::snapshot::{Boot, MachineState, SafepointState, StateError};
+use lockstep_machine::machine::vcpu::KvmError;
+use lockstep_machine::machine::{Backend, Blank, Machine, MachineError, Tracking};
 use support::Random;
 use support::recording::image::image;
 use support::recording::machine::{boot, boot_image};
@@ -98,7 +98,8 @@ fn a_state_that_cannot_be_is_refused_by_name() {
 #[test]
 fn a_state_of_another_machine_is_refused() {
     let (_, state) = captured(&boot("mix 1 1"), 60);
-    let net = Some(lockstep::machine::snapshot::NicConfig { mac: [2, 0, 0, 0, 0, 1], mtu: 1500, offloads: false });
+    let net =
+        Some(lockstep_machine::machine::snapshot::NicConfig { mac: [2, 0, 0, 0, 0, 1], mtu: 1500, offloads: false });
     let with_a_card = Boot { net, ..boot("mix 1 1") };
     let error = Blank::new(&with_a_card, Tracking::Off).expect("a machine").finish(&state).err();
     let refused = matches!(error, Some(MachineError::State(StateError::Device(DeviceStateError::OtherMachine(_)))));

@@ -5,8 +5,8 @@
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use lockstep::machine::interface::EndReason;
-use lockstep::machine::snapshot::Boot;
+use lockstep_machine::machine::interface::EndReason;
+use lockstep_machine::machine::snapshot::Boot;
 use support::recording::disk::{CONFIG, Manner, SlowDisk};
 use support::recording::machine::{Recording, boot, digests, read_log, record, record_with};
 use support::recording::moving::{Moves, replay_moving};

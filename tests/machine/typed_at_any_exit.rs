@@ -2,14 +2,15 @@
 //! the time between its last check for input and its `hlt`. Timer ticks are off, because the next tick would wake a
 //! guest that has missed the input.
 
-use lockstep::guest;
-use lockstep::machine::blocks::Requests;
-use lockstep::machine::digest::Digest;
-use lockstep::machine::execution_point::ExecutionPoint;
-use lockstep::machine::interface::{ConsoleInput, EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Until};
-use lockstep::machine::packets::Packets;
-use lockstep::machine::snapshot::{Boot, MachineState};
-use lockstep::machine::{Machine, Tracking, cpuid, vcpu};
+use lockstep_machine::machine::blocks::Requests;
+use lockstep_machine::machine::digest::Digest;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::interface::{
+    ConsoleInput, EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Until,
+};
+use lockstep_machine::machine::packets::Packets;
+use lockstep_machine::machine::snapshot::{Boot, MachineState};
+use lockstep_machine::machine::{Machine, Tracking, cpuid, vcpu};
 
 /// Types one line at a given exit, and stops the guest when it waits for more.
 struct Typist {
@@ -89,7 +90,7 @@ fn a_line_typed_at_any_exit_is_answered() {
         disk: None,
         root: None,
         cpuid: cpuid::template(&host),
-        image: guest::IMAGE.to_vec(),
+        image: lockstep_guests::IMAGE.to_vec(),
     };
 
     let (end, screen) = shell(&boot, None);

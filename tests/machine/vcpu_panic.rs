@@ -3,15 +3,15 @@
 
 use std::sync::Arc;
 
-use lockstep::console::buffer::ConsoleBuffer;
-use lockstep::host::backends::HostBackends;
-use lockstep::host::guest::{Environment, Guest, Recording, VcpuReport};
-use lockstep::host::outgoing::Outgoing;
-use lockstep::log::codec::Encoder;
-use lockstep::machine::interface::Halt;
-use lockstep::machine::{Machine, Tracking};
-use lockstep::os::host_events::HostEvents;
-use lockstep::testbed::PATIENCE;
+use lockstep_hypervisor::console::buffer::ConsoleBuffer;
+use lockstep_hypervisor::host::backends::HostBackends;
+use lockstep_hypervisor::host::guest::{Environment, Guest, Recording, VcpuReport};
+use lockstep_hypervisor::host::outgoing::Outgoing;
+use lockstep_machine::log::codec::Encoder;
+use lockstep_machine::machine::interface::Halt;
+use lockstep_machine::machine::{Machine, Tracking};
+use lockstep_machine::os::host_events::HostEvents;
+use lockstep_testbed::PATIENCE;
 use support::recording::machine::boot;
 use tokio::time::timeout;
 

@@ -1,10 +1,12 @@
 //! Tests the virtio disk device with a driver that follows the virtio 1.2 specification. Data moves between the guest's
 //! memory and the host only when the machine takes a request or completes it.
 
-use lockstep::machine::blocks::{Completion, MAX_BYTES, MAX_REQUEST, Operation, Outcome, Request, Requests, SECTOR};
-use lockstep::machine::devices::virtio::Device;
-use lockstep::machine::devices::virtio::blk::{Blk, BlkState};
-use lockstep::machine::memory;
+use lockstep_machine::machine::blocks::{
+    Completion, MAX_BYTES, MAX_REQUEST, Operation, Outcome, Request, Requests, SECTOR,
+};
+use lockstep_machine::machine::devices::virtio::Device;
+use lockstep_machine::machine::devices::virtio::blk::{Blk, BlkState};
+use lockstep_machine::machine::memory;
 use support::Random;
 use virtio_bindings::bindings::virtio_blk::*;
 use virtio_bindings::bindings::virtio_mmio::*;
@@ -200,7 +202,7 @@ fn sectors_are_discarded_and_made_zeros() {
         assert_eq!(driver.take_used(0), Some((made.head, 1)));
     }
     // The largest possible request, on a disk that is large enough.
-    let large = lockstep::machine::snapshot::DiskConfig { sectors: 1 << 40, ..DISK };
+    let large = lockstep_machine::machine::snapshot::DiskConfig { sectors: 1 << 40, ..DISK };
     let mut driver = DiskDriver::ready(large, ALL);
     for (kind, most) in [(discard, 1u32 << 21), (zeroes, 1 << 15)] {
         for (sectors, status) in [(most, UNTOUCHED), (most + 1, IO_ERROR)] {

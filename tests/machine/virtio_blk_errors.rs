@@ -1,12 +1,13 @@
 //! Tests what the disk device answers to invalid requests, failed I/O, invalid states and misuse by the driver.
 
+use lockstep_machine::machine::blocks::{Completion, MAX_REQUEST, Operation, Outcome, Request, Requests};
+use lockstep_machine::machine::devices::virtio::Device;
+use lockstep_machine::machine::devices::virtio::blk::{Blk, BlkState};
+use lockstep_machine::machine::devices::virtio::misuse::{Misuse, StateError};
+use virtio_bindings::bindings::virtio_blk::*;
+
 use crate::virtio::disk::*;
 use crate::virtio::{NEXT, VERSION_1, WRITE};
-use lockstep::machine::blocks::{Completion, MAX_REQUEST, Operation, Outcome, Request, Requests};
-use lockstep::machine::devices::virtio::Device;
-use lockstep::machine::devices::virtio::blk::{Blk, BlkState};
-use lockstep::machine::devices::virtio::misuse::{Misuse, StateError};
-use virtio_bindings::bindings::virtio_blk::*;
 
 /// Description, status, kind, sector, buffers to read from and buffers to write to.
 type Refused = (&'static str, u8, u32, u64, Vec<(u64, u32)>, Vec<(u64, u32)>);

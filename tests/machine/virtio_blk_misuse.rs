@@ -12,19 +12,22 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use crate::virtio::anything::*;
-use crate::virtio::disk::*;
-use crate::virtio::{NEXT, TABLE, WRITE};
 use disk_script::{End, Parts, Step, script};
-use lockstep::machine::blocks::{Completion, MAX_BYTES, MAX_COUNT, MAX_REQUEST, Operation, Outcome, Requests, SECTOR};
-use lockstep::machine::devices::virtio::Device;
-use lockstep::machine::devices::virtio::blk::Blk;
-use lockstep::machine::memory::Memory;
+use lockstep_machine::machine::blocks::{
+    Completion, MAX_BYTES, MAX_COUNT, MAX_REQUEST, Operation, Outcome, Requests, SECTOR,
+};
+use lockstep_machine::machine::devices::virtio::Device;
+use lockstep_machine::machine::devices::virtio::blk::Blk;
+use lockstep_machine::machine::memory::Memory;
 use proptest::prelude::*;
 use virtio_bindings::bindings::virtio_blk::VIRTIO_BLK_T_IN;
 use virtio_bindings::bindings::virtio_config::*;
 use virtio_bindings::bindings::virtio_mmio::*;
 use vm_memory::{Bytes, GuestAddress};
+
+use crate::virtio::anything::*;
+use crate::virtio::disk::*;
+use crate::virtio::{NEXT, TABLE, WRITE};
 
 /// This many calls must always empty a queue, so that the guest never waits forever.
 const CALLS: usize = 300;
@@ -389,7 +392,7 @@ fn run(script: &[Step], memories: [&Memory; 2], seen: &mut Seen) {
     (run.seen.asked, run.seen.transfers_in_flight) = tried;
 }
 
-/// Kinds of [`Misuse`](lockstep::machine::devices::virtio::misuse::Misuse).
+/// Kinds of [`Misuse`](lockstep_machine::machine::devices::virtio::misuse::Misuse).
 const KINDS: usize = 12;
 
 /// The number of scripts, unless `PROPTEST_CASES` is set.

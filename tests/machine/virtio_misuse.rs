@@ -7,12 +7,13 @@
 mod fuzz;
 mod script;
 
-use crate::virtio::*;
-use lockstep::machine::devices::virtio::Device;
-use lockstep::machine::devices::virtio::misuse::Misuse;
-use lockstep::machine::packets::Packets;
+use lockstep_machine::machine::devices::virtio::Device;
+use lockstep_machine::machine::devices::virtio::misuse::Misuse;
+use lockstep_machine::machine::packets::Packets;
 use virtio_bindings::bindings::virtio_config::*;
 use virtio_bindings::bindings::virtio_mmio::*;
+
+use crate::virtio::*;
 
 const BUFFERS: u64 = 0x10_0000;
 const END: u64 = 4 << 20;

@@ -1,15 +1,15 @@
 //! Tests the virtio network card with a driver that follows the virtio 1.2 specification. All sent and received packets
 //! are compared byte by byte.
 
-use crate::virtio::*;
-use lockstep::machine::devices::virtio::Device;
-use lockstep::machine::devices::virtio::misuse::{Misuse, StateError};
-use lockstep::machine::devices::virtio::net::{Nic, NicState};
-use lockstep::machine::memory;
-use lockstep::machine::packets::Offloads;
-use lockstep::machine::packets::{HEADER, Packets};
+use lockstep_machine::machine::devices::virtio::Device;
+use lockstep_machine::machine::devices::virtio::misuse::{Misuse, StateError};
+use lockstep_machine::machine::devices::virtio::net::{Nic, NicState};
+use lockstep_machine::machine::memory;
+use lockstep_machine::machine::packets::{HEADER, Offloads, Packets};
 use virtio_bindings::bindings::virtio_config::VIRTIO_CONFIG_S_DRIVER_OK;
 use virtio_bindings::bindings::virtio_mmio::*;
+
+use crate::virtio::*;
 
 const RX_BUFFERS: u64 = 0x10_0000;
 const TX_BUFFERS: u64 = 0x20_0000;

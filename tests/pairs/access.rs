@@ -7,9 +7,9 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Output;
 
-use lockstep::testbed::keys;
-use lockstep::testbed::process::{Process, lockstep, lockstep_at, program};
-use lockstep::testbed::store::Store;
+use lockstep_testbed::keys;
+use lockstep_testbed::process::{Process, lockstep, lockstep_at, program};
+use lockstep_testbed::store::Store;
 use nix::unistd::{Uid, setfsuid};
 use support::linux::busybox_image;
 use support::{eventually, web};

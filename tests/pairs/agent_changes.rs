@@ -1,8 +1,8 @@
 //! Tests that `lockstep protect` changes a managed VM: the running guest stays protected, its next boot has exactly the
 //! changes, and a specification that cannot boot is reported and can be corrected.
 
-use lockstep::cluster::view::View;
-use lockstep::testbed::process::program;
+use lockstep_cluster::state::View;
+use lockstep_testbed::process::program;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use support::eventually;

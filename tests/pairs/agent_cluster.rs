@@ -1,7 +1,7 @@
 //! A cluster of real agents on loopback, for the tests of agents.
 
-use lockstep::cluster::view::View;
-use lockstep::testbed::agents::Agents;
+use lockstep_cluster::state::View;
+use lockstep_testbed::agents::Agents;
 use serde_json::Value;
 use support::eventually;
 

@@ -1,7 +1,7 @@
 //! Tests that no managed VM ends in silence: every end is an event and shows in the metrics, and `--restart` boots a
 //! guest again if it has crashed, but not if it was stopped.
 
-use lockstep::cluster::view::View;
+use lockstep_cluster::state::View;
 use nix::sys::signal::Signal;
 use support::eventually;
 use support::linux::busybox_image;

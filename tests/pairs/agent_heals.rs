@@ -8,10 +8,10 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use lockstep::cluster::agent::process_table::processes_of;
-use lockstep::cluster::view::{Condition, View};
-use lockstep::testbed::process::{Process, program};
-use lockstep::testbed::store::{Node, address};
+use lockstep_agent::process_table::processes_of;
+use lockstep_cluster::state::{Condition, View};
+use lockstep_testbed::process::{Process, program};
+use lockstep_testbed::store::{Node, address};
 use nix::sys::signal::Signal;
 use support::console::Console;
 use support::linux::{busybox_image, redis_image};

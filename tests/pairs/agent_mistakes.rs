@@ -1,8 +1,8 @@
 //! Tests that an operator's mistake costs no service: an `update` to a version that does not start, and a second VM for a
 //! volume.
 
-use lockstep::cluster::files::{Directory, image_name};
-use lockstep::testbed::store::address;
+use lockstep_cluster::files::{Directory, image_name};
+use lockstep_testbed::store::address;
 use serde_json::Value;
 use support::eventually;
 use support::linux::busybox_image;

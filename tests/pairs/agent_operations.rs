@@ -3,8 +3,8 @@
 
 use std::process::Command;
 
-use lockstep::testbed::process::{Process, lockstep, program};
-use lockstep::testbed::store::address;
+use lockstep_testbed::process::{Process, lockstep, program};
+use lockstep_testbed::store::address;
 use serde_json::Value;
 use support::eventually;
 use support::linux::busybox_image;

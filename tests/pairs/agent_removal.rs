@@ -1,6 +1,6 @@
 //! Tests that a VM stays removed when a host returns that was away during the removal.
 
-use lockstep::arbiter::{Claim, Verdict};
+use lockstep_arbiter::{Claim, Verdict};
 use nix::sys::signal::Signal;
 use support::eventually;
 
@@ -47,11 +47,11 @@ fn a_removed_vm_without_a_backup_is_ended_when_its_host_returns() {
     cluster.sees("no VM", |view| (view.vms.is_empty() && view.orphans.is_empty()).then_some(()));
 
     // A primary that is started by hand, or for a command of release 0.8, finds an empty register.
-    let arbiter = lockstep::arbiter::open(&cluster.agents.arbiter().parse().unwrap()).unwrap().0;
+    let arbiter = lockstep_arbiter::open(&cluster.agents.arbiter().parse().unwrap()).unwrap().0;
     let start = old.generation + 1;
     assert_eq!(arbiter.compare_and_set("vm", None, &old).unwrap(), Verdict::Lost(Claim::placeholder(start)));
     let words = "primary --name vm --guest idle --start-alone --host gamma --control 127.0.0.1:0 --channel 127.0.0.1:0";
-    let _primary = cluster.agents.begin(&lockstep::testbed::process::program(), words).unwrap();
+    let _primary = cluster.agents.begin(&lockstep_testbed::process::program(), words).unwrap();
     let new = cluster.sees("the new VM", |view| view.vms.get("vm")?.register.clone());
     assert!(new.generation > start, "{new:?}");
 }

@@ -4,9 +4,9 @@
 use std::process::Command;
 use std::time::Duration;
 
-use lockstep::console::status::{ArbiterStatus, RegisterStatus};
-use lockstep::testbed::pair::words;
-use lockstep::testbed::process::run;
+use lockstep_hypervisor::status::{ArbiterStatus, RegisterStatus};
+use lockstep_testbed::pair::words;
+use lockstep_testbed::process::run;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::Signal;
 use support::load::{Job, Load};
@@ -80,7 +80,7 @@ fn a_pair_without_its_arbiter_goes_on_and_says_that_it_cannot_fail_over() {
     both_say(&pair, "that it is gone", lost);
     pair.kill(0);
     pair.waits_for(1, "asking");
-    let asks_for_long = |status: &lockstep::console::status::Status| {
+    let asks_for_long = |status: &lockstep_hypervisor::status::Status| {
         let unreachable_ms = status.arbiter.as_ref()?.unreachable_ms;
         (status.state.as_str() != "asking" || unreachable_ms > Some(3000)).then(|| status.state.to_string())
     };

@@ -3,17 +3,17 @@
 
 use std::thread;
 
-use lockstep::console::control;
-use lockstep::console::status::GuestState;
-use lockstep::console::wire::{Answer, Command};
-use lockstep::os::task::Runtime;
+use lockstep_hypervisor::console_port::wire::{Answer, Command};
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::status::GuestState;
+use lockstep_os::task::Runtime;
 use support::account::Account;
 use support::pair::{Pair, Setup};
 use support::{PATIENCE, eventually};
 
 fn ask(address: &str, command: Command) -> Answer {
     let runtime = Runtime::single_threaded().expect("a runtime");
-    runtime.block_on(control::command(address, command, PATIENCE)).expect("the host answers")
+    runtime.block_on(request::command(address, command, PATIENCE)).expect("the host answers")
 }
 
 /// Switches the machine to the second host, and calls `meanwhile` while the machine is stopped for the transfer.

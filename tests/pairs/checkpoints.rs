@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use lockstep::testbed::pair::{Host, words};
-use lockstep::testbed::site::{SERVER, Site};
+use lockstep_testbed::pair::{Host, words};
+use lockstep_testbed::site::{SERVER, Site};
 use support::console::Console;
 use support::disk_pair::{DiskPair, Disks};
 use support::load::{Job, LOADS, Load, kills};

@@ -8,20 +8,20 @@ use std::process::{Command, Output};
 use std::sync::Arc;
 use std::time::Instant;
 
-use lockstep::arbiter::uri::ArbiterUri;
-use lockstep::arbiter::zookeeper::Sessions;
-use lockstep::cluster::paths::Paths;
-use lockstep::cluster::process::Process;
-use lockstep::cluster::publish::Publication;
-use lockstep::cluster::records::{Document, Host, Replica, VERSION};
-use lockstep::console::status::Role;
-use lockstep::testbed::ensemble::{Arbiters, Kind};
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_arbiter::zookeeper::Sessions;
+use lockstep_cluster::local_system::process::Process;
+use lockstep_cluster::records::paths::Paths;
+use lockstep_cluster::records::publication::Publication;
+use lockstep_cluster::records::{Host, Replica};
+use lockstep_hypervisor::status::Role;
+use lockstep_spec::document::{Document, VERSION};
+use lockstep_testbed::ensemble::{Arbiters, Kind};
 use nix::sys::signal::Signal;
 use serde_json::Value;
-use support::background;
 use support::load::{Job, Load};
 use support::pair::{Pair, Setup};
-use support::{Random, eventually, lockstep_path, seed};
+use support::{Random, background, eventually, lockstep_path, seed};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use zookeeper_client as zk;
@@ -448,7 +448,7 @@ macro_rules! with {
 
 with!(
     with_debians,
-    lockstep::testbed::ensemble::Kind::Debian,
+    lockstep_testbed::ensemble::Kind::Debian,
     a_pair_is_listed_through_all_its_changes,
     a_record_survives_the_servers_and_the_ensemble,
     whoever_takes_the_place_of_a_dead_process_is_listed_at_once
@@ -456,7 +456,7 @@ with!(
 
 with!(
     with_our_own,
-    lockstep::testbed::ensemble::Kind::Lockstep,
+    lockstep_testbed::ensemble::Kind::Lockstep,
     a_pair_is_listed_through_all_its_changes,
     a_side_that_does_not_answer_is_unreachable_and_still_listed,
     what_cannot_be_understood_is_said_and_the_rest_is_shown,

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
-use lockstep::testbed::process::Process;
+use lockstep_testbed::process::Process;
 use serde_json::json;
 use support::registry::{Image, Layer, Registry};
 use support::{PATIENCE, eventually};

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use lockstep::testbed::site::{SERVER, Site};
+use lockstep_testbed::site::{SERVER, Site};
 use support::disk_pair::{DISKS, DiskPair, Disks, moment};
 use support::load::kills;
 use support::net::crowd::Crowd;

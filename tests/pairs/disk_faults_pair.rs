@@ -10,9 +10,9 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use lockstep::log::entry::Body;
-use lockstep::machine::blocks::Outcome;
-use lockstep::testbed::process::Process;
+use lockstep_machine::log::entry::Body;
+use lockstep_machine::machine::blocks::Outcome;
+use lockstep_testbed::process::Process;
 use support::disk_pair::{self, DISKS, DiskPair, Disks};
 use support::pair::Setup;
 use support::recording::machine::read_log;

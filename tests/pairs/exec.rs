@@ -8,9 +8,9 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use lockstep::testbed::pair::words;
-use lockstep::testbed::process::{Process, confine, lockstep};
 use lockstep_arbiter::Claim;
+use lockstep_testbed::pair::words;
+use lockstep_testbed::process::{Process, confine, lockstep};
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::pty::{Winsize, openpty};
 use nix::sys::signal::{Signal, kill};

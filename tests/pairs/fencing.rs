@@ -3,9 +3,9 @@
 //! The test sends a message of an earlier pair on the connection of a running one. The receiver closes the connection
 //! and reports the message, and the arbiter decides which host continues.
 
-use lockstep::log::frame::{Frame, FrameKind};
-use lockstep::machine::execution_point::ExecutionPoint;
-use lockstep::replication::message::{Envelope, Message};
+use lockstep_machine::log::frame::{Frame, FrameKind};
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_replication::message::{Envelope, Message};
 use support::load::{Job, Load};
 use support::pair::Pair;
 use support::relay::To;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lockstep::testbed::process::lockstep;
+use lockstep_testbed::process::lockstep;
 use serde_json::Value;
 use support::eventually;
 use support::linux::busybox_image;

@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use lockstep::cluster::agent::plug::{device_of, plug};
-use lockstep::testbed::process::program;
+use lockstep_agent::plug::{device_of, plug};
+use lockstep_testbed::process::program;
 use nix::sched::{CloneFlags, unshare};
 
 /// Runs `test` in a thread with a network of its own, which the processes that it starts share.

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use lockstep::console::status::Status;
-use lockstep::testbed::pair::words;
+use lockstep_hypervisor::status::Status;
+use lockstep_testbed::pair::words;
 use support::linux::busybox_image;
 use support::pair::{Pair, Setup};
 

@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use lockstep::console::status::Status;
-use lockstep::testbed::process::{Process, lockstep};
-use lockstep::testbed::site::Site;
+use lockstep_hypervisor::status::Status;
+use lockstep_testbed::process::{Process, lockstep};
+use lockstep_testbed::site::Site;
 use support::linux::postgres_image;
 use support::load::{Job, Load, kills};
 use support::pair::{Pair, Setup};

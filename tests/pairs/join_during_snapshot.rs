@@ -1,13 +1,14 @@
 //! Tests that a snapshot and a new backup do not affect each other. Both get the correct memory of the guest, in
 //! whichever order they begin.
 
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::mpsc::channel;
 use std::thread;
 
-use lockstep::console::control;
-use lockstep::log::frame::FrameKind;
-use lockstep::os::task::Runtime;
+use lockstep_hypervisor::control::request;
+use lockstep_machine::log::frame::FrameKind;
+use lockstep_os::task::Runtime;
 use support::PATIENCE;
 use support::console::{Console, Seen};
 use support::pair::{Pair, Setup};
@@ -39,7 +40,7 @@ fn a_backup_joins_while_a_snapshot_is_taken() {
     let address = pair.consoles[0].clone();
     let snapshot = thread::spawn(move || {
         let mut last = None;
-        let taken = control::snapshot(&address, PATIENCE, |frame, _| {
+        let taken = request::snapshot(&address, PATIENCE, |frame, _| {
             if frame.kind == FrameKind::Chunk && last == Some(FrameKind::Transfer) {
                 begins.send(()).expect("the test waits");
                 may_go_on.recv().expect("the test says so");

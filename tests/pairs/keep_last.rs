@@ -3,13 +3,14 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use lockstep::console::status::Status;
-use lockstep::guest::write_stress_image;
-use lockstep::log::file::LogReader;
-use lockstep::testbed::pair::{Host, words};
-use lockstep::testbed::process::{self, Process};
-use lockstep::testbed::site::{SERVER, Site, guests_address};
+use lockstep_guests::write_stress_image;
 use lockstep_hypervisor::keeper::directory;
+use lockstep_hypervisor::status::Status;
+use lockstep_machine::log::file::LogReader;
+use lockstep_testbed::pair::{Host, words};
+use lockstep_testbed::process;
+use lockstep_testbed::process::Process;
+use lockstep_testbed::site::{SERVER, Site, guests_address};
 use support::console::reports;
 use support::disk_pair::{DiskPair, Disks, image};
 use support::linux::busybox_image;

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use lockstep::testbed::pair::{Host, Vm, words};
-use lockstep::testbed::process::{Process, lockstep, run};
-use lockstep::testbed::site::Site;
-use lockstep::testbed::store::Store;
+use lockstep_testbed::pair::{Host, Vm, words};
+use lockstep_testbed::process::{Process, lockstep, run};
+use lockstep_testbed::site::Site;
+use lockstep_testbed::store::Store;
 use support::console::status;
 use support::eventually;
 

@@ -8,11 +8,11 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use lockstep::console::control;
-use lockstep::console::wire::Command;
-use lockstep::os::task::Runtime;
-use lockstep::testbed::pair::words;
-use lockstep::testbed::site::{SERVER, Site};
+use lockstep_hypervisor::console_port::wire::Command;
+use lockstep_hypervisor::control::request;
+use lockstep_os::task::Runtime;
+use lockstep_testbed::pair::words;
+use lockstep_testbed::site::{SERVER, Site};
 use nix::sys::signal::Signal;
 use support::net::crowd::Crowd;
 use support::net::open;
@@ -192,14 +192,14 @@ fn round(
         During::Transfer => {
             ground.unprotect();
             ground.pair.joins(backup);
-            let begun = |status: &lockstep::console::status::Status| {
+            let begun = |status: &lockstep_hypervisor::status::Status| {
                 matches!(status.state.as_str(), "transferring" | "joining" | "protected").then_some(())
             };
             ground.pair.says(host, "has begun a transfer", begun);
             if aimed {
                 // The state was captured but not yet sent. Outputs already wait for a backup that does not protect the
                 // guest yet.
-                let taken = |status: &lockstep::console::status::Status| {
+                let taken = |status: &lockstep_hypervisor::status::Status| {
                     let taken = status.state.as_str() != "transferring"
                         || status.transfer.is_some_and(|transfer| transfer.stop_ns > 0);
                     taken.then_some(())
@@ -215,7 +215,7 @@ fn round(
             switching = Some(std::thread::spawn(move || {
                 within(Some(&namespace), || {
                     let runtime = Runtime::single_threaded();
-                    let ask = control::command(&address, Command::Switch, Duration::from_secs(20));
+                    let ask = request::command(&address, Command::Switch, Duration::from_secs(20));
                     // Whether it was carried out depends on the fault.
                     runtime.expect("a runtime").block_on(ask).is_ok()
                 })

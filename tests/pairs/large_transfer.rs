@@ -4,8 +4,8 @@
 
 use std::time::{Duration, Instant};
 
-use lockstep::testbed::load::redis::Reply;
-use lockstep::testbed::site::{SERVER, Site};
+use lockstep_testbed::load::redis::Reply;
+use lockstep_testbed::site::{SERVER, Site};
 use support::net::bench::Bench;
 use support::net::crowd::Crowd;
 use support::net::open;

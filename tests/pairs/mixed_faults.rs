@@ -5,8 +5,8 @@
 
 use std::time::{Instant, SystemTime};
 
-use lockstep::testbed::process::{program, run};
-use lockstep::testbed::site::NAMES;
+use lockstep_testbed::process::{program, run};
+use lockstep_testbed::site::NAMES;
 use support::linux::redis_image;
 use support::{Random, count_from, eventually};
 

@@ -4,13 +4,12 @@
 
 use std::time::{Duration, Instant};
 
-use lockstep::testbed::process::Process;
-use lockstep::testbed::site::{GUEST, SERVER, Site};
-use support::net;
+use lockstep_testbed::process::Process;
+use lockstep_testbed::site::{GUEST, SERVER, Site};
 use support::net::crowd::Crowd;
 use support::net::print_pauses;
 use support::pair::{Pair, Setup};
-use support::{Random, count_from, seed};
+use support::{Random, count_from, net, seed};
 
 /// Loads that run in parallel and are repeated: small requests, a pipeline with many kinds of requests, bulk data to
 /// the guest, and bulk data from it.

@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use lockstep::testbed::site::{SERVER, Site};
+use lockstep_testbed::site::{SERVER, Site};
 use support::load::kills;
 use support::net::capture::{Capture, silence};
 use support::net::crowd::Crowd;

@@ -5,13 +5,12 @@ use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::sync::Barrier;
 
-use lockstep::testbed::load::redis::{Connection, Reply};
-use lockstep::testbed::process::{Process, run};
-use lockstep::testbed::site::{SERVER, Site, net_option};
+use lockstep_testbed::load::redis::{Connection, Reply};
+use lockstep_testbed::process::{Process, run};
+use lockstep_testbed::site::{SERVER, Site, net_option};
 use nix::libc::linger;
 use nix::sys::socket::{setsockopt, sockopt};
-use support::net::open;
-use support::net::start;
+use support::net::{open, start};
 use support::pair::Setup;
 use support::{PATIENCE, eventually};
 

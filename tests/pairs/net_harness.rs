@@ -4,12 +4,11 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use lockstep::testbed::process::{Process, run};
-use lockstep::testbed::site::{Cable, GUEST, MAC, SERVER, Site};
+use lockstep_testbed::process::{Process, run};
+use lockstep_testbed::site::{Cable, GUEST, MAC, SERVER, Site};
 use support::net::capture::Capture;
 use support::net::crowd::Crowd;
-use support::net::open;
-use support::net::start;
+use support::net::{open, start};
 use support::{Random, eventually, seed, within};
 
 /// The panic message of a check that must fail.

@@ -6,8 +6,8 @@
 
 use std::time::{Duration, Instant};
 
-use lockstep::testbed::process::run;
-use lockstep::testbed::site::{Cable, SERVER, Site};
+use lockstep_testbed::process::run;
+use lockstep_testbed::site::{Cable, SERVER, Site};
 use nix::sys::signal::Signal;
 use support::net::capture::{ANNOUNCEMENTS, Capture, Heard};
 use support::net::crowd::Crowd;

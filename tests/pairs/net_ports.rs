@@ -6,12 +6,12 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::Command;
 use std::sync::OnceLock;
 
-use lockstep::testbed::PATIENCE;
-use lockstep::testbed::agents::Agents;
-use lockstep::testbed::load::redis::{Connection, Reply};
-use lockstep::testbed::pair::words;
-use lockstep::testbed::process::{self, Process, run};
-use lockstep::testbed::site::{CLIENT, Machine, NAMES, Site, Visit, arbiter_address, guests_address};
+use lockstep_testbed::agents::Agents;
+use lockstep_testbed::load::redis::{Connection, Reply};
+use lockstep_testbed::pair::words;
+use lockstep_testbed::process::{Process, run};
+use lockstep_testbed::site::{CLIENT, Machine, NAMES, Site, Visit, arbiter_address, guests_address};
+use lockstep_testbed::{PATIENCE, process};
 use nix::sys::signal::Signal;
 use support::linux::{image_with, redis_image};
 use support::net::crowd::Crowd;
@@ -213,7 +213,7 @@ fn forwarded_connections_to_a_guest_on_a_bridge_survive_a_switch_and_a_kill() {
     let (mut forward, address) = forward(&site, &format!("{} 6379", pair.consoles.join(",")));
     let crowd = Crowd::gather(address, &site.client(), 4, &mut Random::new(seed()));
     let open = |address| Connection::open(address).unwrap();
-    let mut others = vec![open(lockstep::testbed::site::SERVER), open(on_host(0, 7000))];
+    let mut others = vec![open(lockstep_testbed::site::SERVER), open(on_host(0, 7000))];
     others.extend((0..count_from("LOCKSTEP_CLIENTS", 100)).map(|_| open(address)));
     let mut all_go_on = |round: i64| {
         crowd.goes_on(20);
@@ -359,8 +359,9 @@ fn a_cluster_opens_ports_on_every_host_and_moves_a_routed_address() {
 /// Linux ends a read at urgent data, such as FTP's `ABOR` has, although more has arrived.
 #[test]
 fn what_follows_urgent_data_reaches_the_guest() {
-    use nix::sys::socket::{MsgFlags, send};
     use std::os::fd::AsRawFd;
+
+    use nix::sys::socket::{MsgFlags, send};
 
     const ECHO: &str = "#include <netinet/in.h>\n#include <unistd.h>
         int main() {

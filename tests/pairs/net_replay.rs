@@ -6,19 +6,17 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
-use lockstep::log::entry::Body;
-use lockstep::machine::packets::{HEADER, Packets};
-use lockstep::testbed::load::redis::Reply;
-use lockstep::testbed::process::{Process, confine};
-use lockstep::testbed::site::{GUEST, SERVER, Site, net_option};
+use lockstep_machine::log::entry::Body;
+use lockstep_machine::machine::packets::{HEADER, Packets};
+use lockstep_testbed::load::redis::Reply;
+use lockstep_testbed::process::{Process, confine};
+use lockstep_testbed::site::{GUEST, SERVER, Site, net_option};
 use support::disk_pair::volume;
 use support::linux::redis_image;
-use support::net::open;
-use support::net::start;
+use support::net::{open, start};
 use support::pair::Setup;
-use support::recording;
 use support::recording::machine::{read_log, write_log};
-use support::{Random, count_from, eventually, lockstep_path, seed};
+use support::{Random, count_from, eventually, lockstep_path, recording, seed};
 
 /// A running recording.
 struct Recorder {
@@ -194,7 +192,7 @@ fn a_recorded_server_goes_on_in_another_machine() {
     let (end, moves, tally, _) = recording::moving::replay_moving(&log, seed, 100);
     println!("seed {seed}: {moves:?}, {} digests", tally.digests);
     // The server ended after the request to stop.
-    assert!(matches!(end, Ok(lockstep::machine::interface::EndReason::Exit(0))), "seed {seed}: {end:?}");
+    assert!(matches!(end, Ok(lockstep_machine::machine::interface::EndReason::Exit(0))), "seed {seed}: {end:?}");
     assert_eq!(tally.digests, recording::machine::digests(&entries));
     // The number of possible moves depends on how requests coincided. Usually there are dozens.
     assert!(moves.moves >= 5 && moves.waiting > 0, "{moves:?}");

@@ -5,9 +5,9 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::time::Duration;
 
-use lockstep::testbed::pair::words;
-use lockstep::testbed::process::{Process, program};
-use lockstep::testbed::site::{SERVER, Site, guests_address, net_option};
+use lockstep_testbed::pair::words;
+use lockstep_testbed::process::{Process, program};
+use lockstep_testbed::site::{SERVER, Site, guests_address, net_option};
 use nix::sys::signal::Signal;
 use support::console::reports;
 use support::linux::redis_image;

@@ -8,15 +8,16 @@ use std::process::Command;
 use std::sync::Arc;
 use std::thread;
 
-use lockstep::log::codec::Encoder;
-use lockstep::log::entry::Body;
-use lockstep::log::frame::{self, FrameKind};
-use lockstep::log::stream::EntryStream;
-use lockstep::replication::message::ENTRIES_HEAD;
-use lockstep::testbed::pair::{Vm, words};
-use lockstep::testbed::process::{Process, lockstep};
-use lockstep::testbed::proxy::{Carrier, Proxy};
-use lockstep::testbed::store::Store;
+use lockstep_machine::log::codec::Encoder;
+use lockstep_machine::log::entry::Body;
+use lockstep_machine::log::frame;
+use lockstep_machine::log::frame::FrameKind;
+use lockstep_machine::log::stream::EntryStream;
+use lockstep_replication::message::ENTRIES_HEAD;
+use lockstep_testbed::pair::{Vm, words};
+use lockstep_testbed::process::{Process, lockstep};
+use lockstep_testbed::proxy::{Carrier, Proxy};
+use lockstep_testbed::store::Store;
 use support::console::{Console, reports, status};
 use support::{eventually, lockstep_path};
 
@@ -124,7 +125,7 @@ fn a_backup_that_diverges_stops_and_keeps_the_log_and_the_primary_goes_on() {
     std::fs::remove_file(&log).expect("the log was kept");
 
     eventually("the primary is unprotected", || {
-        (status(&console, None)?.role == lockstep::console::status::Role::Unprotected).then_some(())
+        (status(&console, None)?.role == lockstep_hypervisor::status::Role::Unprotected).then_some(())
     });
     client.type_bytes(b"after it\r");
     client.shows("after it sum=");

@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use lockstep::testbed::site::{SERVER, Site};
+use lockstep_testbed::site::{SERVER, Site};
 use nix::sys::signal::Signal;
 use support::net::bench::Bench;
 use support::net::crowd::Crowd;

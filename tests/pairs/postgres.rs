@@ -5,8 +5,8 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use lockstep::testbed::process::{Process, run};
-use lockstep::testbed::site::{Site, net_option};
+use lockstep_testbed::process::{Process, run};
+use lockstep_testbed::site::{Site, net_option};
 use nix::sys::signal::Signal;
 use support::net::print_pauses;
 use support::net::tellers::{TELLERS, Tellers, audit, database, server};

@@ -13,8 +13,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use lockstep::testbed::process::Process;
-use lockstep::testbed::site::{SERVER, Site};
+use lockstep_testbed::process::Process;
+use lockstep_testbed::site::{SERVER, Site};
 use support::disk_pair::{DISKS, DiskPair, Disks, moment, stamp};
 use support::net::crowd::Crowd;
 use support::pair::Setup;

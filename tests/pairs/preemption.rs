@@ -3,11 +3,12 @@
 
 use std::time::Duration;
 
-use lockstep::guest::write_stress_image;
-use lockstep::os::task::Runtime;
-use lockstep::testbed::load::counting::{self, Counting};
-use lockstep::testbed::pair::{Host, words};
-use lockstep::testbed::site::{SERVER, Site};
+use lockstep_guests::write_stress_image;
+use lockstep_os::task::Runtime;
+use lockstep_testbed::load::counting;
+use lockstep_testbed::load::counting::Counting;
+use lockstep_testbed::pair::{Host, words};
+use lockstep_testbed::site::{SERVER, Site};
 use support::linux::{compiled_image, image_with};
 use support::load::kills;
 use support::pair::{Pair, Setup};

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use lockstep::testbed::site::{Cable, SERVER, Site};
+use lockstep_testbed::site::{Cable, SERVER, Site};
 use support::net::bench::Bench;
 use support::net::crowd::Crowd;
 use support::net::print_pauses;

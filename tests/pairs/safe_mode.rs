@@ -1,6 +1,6 @@
 //! Tests pairs whose guest cannot be replayed. `scripts/campaign preemption` runs the long version.
 
-use lockstep::testbed::pair::{Host, words};
+use lockstep_testbed::pair::{Host, words};
 use support::diverging::goes_on;
 use support::linux::{UNREPLAYABLE, compiled_image, is_software};
 use support::load::kills;

@@ -8,8 +8,8 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitStatus};
 use std::sync::{Arc, Mutex};
 
-use lockstep::arbiter::Claim;
-use lockstep::testbed::ensemble::{Arbiters, Kind};
+use lockstep_arbiter::Claim;
+use lockstep_testbed::ensemble::{Arbiters, Kind};
 use nix::libc;
 use nix::pty::{Winsize, openpty};
 use nix::sys::signal::{Signal, kill};
@@ -117,7 +117,7 @@ fn it_follows_a_cluster_of_our_own_and_leaves_the_terminal_as_it_was() {
 fn follows_and_leaves_the_terminal_as_it_was(kind: Kind) {
     let mut servers = Arbiters::start(kind, 1).unwrap();
     let uri = servers.uri("");
-    let (arbiter, _) = lockstep::arbiter::open(&uri.parse().unwrap()).unwrap();
+    let (arbiter, _) = lockstep_arbiter::open(&uri.parse().unwrap()).unwrap();
     let claim = |host: &str| Claim { generation: 1, host: 1, host_name: host.into(), shared_with: None, control: None };
     arbiter.compare_and_set("first-vm", None, &claim("alpha")).unwrap();
     for end in ["q", "Ctrl-C", "Esc", "SIGTERM", "SIGINT", "SIGHUP"] {

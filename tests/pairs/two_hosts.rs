@@ -5,9 +5,9 @@
 use std::process::Command;
 use std::time::Duration;
 
-use lockstep::testbed::keys;
-use lockstep::testbed::process::{Process, program};
-use lockstep::testbed::site::Namespace;
+use lockstep_testbed::keys;
+use lockstep_testbed::process::{Process, program};
+use lockstep_testbed::site::Namespace;
 use support::console::{Console, status};
 use support::load::{Job, Load};
 use support::pair::lost;

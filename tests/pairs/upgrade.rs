@@ -16,9 +16,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use lockstep::testbed::pair::words;
-use lockstep::testbed::process::{Process, lockstep_at, program};
-use lockstep::testbed::site::{Machine, NAMES};
+use lockstep_testbed::pair::words;
+use lockstep_testbed::process::{Process, lockstep_at, program};
+use lockstep_testbed::site::{Machine, NAMES};
 use nix::sys::signal::{Signal, kill};
 use support::computers::{Computers, Layout};
 use support::console::Console;

@@ -4,11 +4,11 @@
 use std::path::Path;
 use std::process::Command;
 
-use lockstep::console::status::Role;
-use lockstep::log::file::LogReader;
-use lockstep::replication::phase::Phase;
-use lockstep::testbed::pair::{Host, words};
-use lockstep::testbed::process::{Process, lockstep, lockstep_at};
+use lockstep_hypervisor::status::Role;
+use lockstep_machine::log::file::LogReader;
+use lockstep_replication::phase::Phase;
+use lockstep_testbed::pair::{Host, words};
+use lockstep_testbed::process::{Process, lockstep, lockstep_at};
 use support::console::{Console, reports};
 use support::linux::compiled_image;
 use support::pair::Setup;

@@ -3,7 +3,7 @@
 //! Through all that, `lockstep versions` knows that the guest has the old kernel, until it is restarted as advised.
 //! Beside it runs a project of Compose whose services share a VM, and which never boots again.
 
-use lockstep::testbed::process::program;
+use lockstep_testbed::process::program;
 use serde_json::{Value, json};
 use support::computers::Computers;
 use support::net::tellers::{Tellers, audit};

@@ -1,10 +1,10 @@
 //! Tests that a backup of the previous release joins a guest whose writes complete early, and can take it over.
 
-use lockstep::console::status::Role;
-use lockstep::replication::phase::Phase;
-use lockstep::testbed::pair::{Host, words};
-use lockstep::testbed::process::{Process, lockstep, lockstep_at};
-use lockstep::testbed::store::Store;
+use lockstep_hypervisor::status::Role;
+use lockstep_replication::phase::Phase;
+use lockstep_testbed::pair::{Host, words};
+use lockstep_testbed::process::{Process, lockstep, lockstep_at};
+use lockstep_testbed::store::Store;
 use support::console::reports;
 use support::pair::Setup;
 use support::{scratch, seed};

@@ -1,7 +1,7 @@
 //! Tests pairs whose backup verifies the outputs. `scripts/campaign processors` runs the long version.
 
-use lockstep::testbed::pair::{Host, words};
-use lockstep::testbed::process::{Process, lockstep};
+use lockstep_testbed::pair::{Host, words};
+use lockstep_testbed::process::{Process, lockstep};
 use support::diverging::{diverges_and_kills, goes_on, setup};
 use support::linux::chain_length;
 use support::load::{Job, Load, kills};

@@ -3,14 +3,14 @@
 //! can no longer fail over.
 
 use std::path::Path;
+
+use lockstep_hypervisor::status::RegisterStatus;
+use lockstep_testbed::ensemble::{Arbiters, Kind};
+use lockstep_testbed::pair::{Host, Vm};
+use lockstep_testbed::process::Process;
 use support::eventually;
 use support::load::Job;
 use support::pair::{Pair, Setup};
-
-use lockstep::console::status::RegisterStatus;
-use lockstep::testbed::ensemble::{Arbiters, Kind};
-use lockstep::testbed::pair::{Host, Vm};
-use lockstep::testbed::process::Process;
 
 /// Another VM with the name and the arbiter of `vm`, and the default guest.
 fn namesake(vm: &Vm) -> Vm {

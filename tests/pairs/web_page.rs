@@ -4,11 +4,11 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use lockstep::cluster::view::View;
-use lockstep::testbed::agents::Agents;
-use lockstep::testbed::pair::words;
-use lockstep::testbed::process::Process;
-use lockstep::testbed::store::address;
+use lockstep_cluster::state::View;
+use lockstep_testbed::agents::Agents;
+use lockstep_testbed::pair::words;
+use lockstep_testbed::process::Process;
+use lockstep_testbed::store::address;
 use support::eventually;
 use support::linux::{compiled_image, is_software};
 use support::pair::{Pair, Setup};

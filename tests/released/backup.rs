@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::FileExt;
 
-use lockstep::testbed::ensemble::{Arbiters, Kind};
+use lockstep_testbed::ensemble::{Arbiters, Kind};
 use support::console::Console;
 
 use crate::stored::{Stored, stored_since};

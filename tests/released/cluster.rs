@@ -4,9 +4,9 @@
 
 use std::net::TcpListener;
 
-use lockstep::cluster::view::Condition;
-use lockstep::testbed::agents::Agents;
-use lockstep::testbed::site::Site;
+use lockstep_cluster::state::Condition;
+use lockstep_testbed::agents::Agents;
+use lockstep_testbed::site::Site;
 use serde_json::Value;
 use support::computers::{Computers, Layout};
 use support::eventually;

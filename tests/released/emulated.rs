@@ -5,10 +5,11 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
 
-use lockstep::log::entry::Body;
-use lockstep::log::file::LogReader;
-use lockstep::machine::Revision;
-use lockstep::testbed::process::{self, Process};
+use lockstep_machine::log::entry::Body;
+use lockstep_machine::log::file::LogReader;
+use lockstep_machine::machine::Revision;
+use lockstep_testbed::process;
+use lockstep_testbed::process::Process;
 use serde_json::Value;
 use support::console::Console;
 use support::eventually;

@@ -2,9 +2,8 @@
 
 use std::fs;
 
-use lockstep::guest;
-use lockstep::log::file::LogReader;
 use lockstep_hypervisor::status::kernel::Kernel;
+use lockstep_machine::log::file::LogReader;
 
 use crate::stored::RELEASES;
 
@@ -13,7 +12,7 @@ fn built_in_images_have_no_path_of_the_building_machine() {
     let checkout = env!("CARGO_MANIFEST_DIR");
     // Cargo's home has the sources of dependencies, and a toolchain may have those of the standard library.
     for path in [checkout, "/registry/src/", "/git/checkouts/", "/rustlib/"] {
-        for (name, image) in [("apps", guest::IMAGE), ("linux", guest::LINUX)] {
+        for (name, image) in [("apps", lockstep_guests::IMAGE), ("linux", lockstep_guests::LINUX)] {
             let text = String::from_utf8_lossy(image);
             assert!(text.contains("src/lib.rs"), "the image names its sources");
             assert!(!text.contains(&format!("{}/", path.trim_end_matches('/'))), "the image `{name}` contains {path}");
@@ -23,8 +22,11 @@ fn built_in_images_have_no_path_of_the_building_machine() {
 
 #[test]
 fn the_built_in_kernel_names_this_version() {
-    assert_eq!(Kernel::of(guest::LINUX), Kernel { is_ours: true, version: Some(env!("CARGO_PKG_VERSION").into()) });
-    for other in [guest::IMAGE, &guest::LINUX[..100], b""] {
+    assert_eq!(
+        Kernel::of(lockstep_guests::LINUX),
+        Kernel { is_ours: true, version: Some(env!("CARGO_PKG_VERSION").into()) }
+    );
+    for other in [lockstep_guests::IMAGE, &lockstep_guests::LINUX[..100], b""] {
         assert_eq!(Kernel::of(other), Kernel::default());
     }
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use clap::CommandFactory;
 use lockstep::cli::Cli;
-use lockstep::testbed::process;
+use lockstep_testbed::process;
 
 use crate::stored::{NEWEST, in_project};
 

@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use lockstep::log::file::LogReader;
-use lockstep::testbed::process::Process;
 use lockstep_image::erofs;
+use lockstep_machine::log::file::LogReader;
+use lockstep_testbed::process::Process;
 use support::console::Console;
 
 use crate::stored::stored_since;

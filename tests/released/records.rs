@@ -2,11 +2,12 @@
 
 use std::fs;
 
-use lockstep::arbiter::register;
-use lockstep::disk::metadata::ImageMetadata;
-use lockstep::log::file::{LogError, LogReader};
-use lockstep::log::frame::{self, FrameError, HEADER_BYTES};
+use lockstep_arbiter::register;
+use lockstep_hypervisor::disk::metadata::ImageMetadata;
 use lockstep_hypervisor::migration::snapshot;
+use lockstep_machine::log::file::{LogError, LogReader};
+use lockstep_machine::log::frame;
+use lockstep_machine::log::frame::{FrameError, HEADER_BYTES};
 use serde_json::json;
 
 use crate::stored::{RELEASES, stored_since};

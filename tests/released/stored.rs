@@ -4,10 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use lockstep::machine::Revision;
-use lockstep::testbed::process::{self, Process};
-use lockstep::testbed::site::Namespace;
 use lockstep_kernels::fnv::Fnv1a;
+use lockstep_machine::machine::Revision;
+use lockstep_testbed::process;
+use lockstep_testbed::process::Process;
+use lockstep_testbed::site::Namespace;
 use serde_json::Value;
 use tempfile::TempDir;
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
-use lockstep::testbed::process;
+use lockstep_testbed::process;
 
 use crate::catalogue::{Registry, Service, project, services};
 
@@ -75,7 +75,7 @@ impl Files {
 
     /// The same for any services, as if they were a group with this name.
     pub fn install_as(group: &str, services: &[Service]) -> anyhow::Result<Files> {
-        let images = lockstep::image::cache::directory().context("neither XDG_CACHE_HOME nor HOME is set")?;
+        let images = lockstep_image::cache::directory().context("neither XDG_CACHE_HOME nor HOME is set")?;
         let cache = images.with_file_name("services").join(group);
         fs::create_dir_all(&cache)?;
         let files = Files { directory: cache.join("root"), image: cache.join("root.img") };

@@ -7,8 +7,8 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use lockstep::testbed::process::confine;
-use lockstep::testbed::site::Namespace;
+use lockstep_testbed::process::confine;
+use lockstep_testbed::site::Namespace;
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::catalogue::project;

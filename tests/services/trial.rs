@@ -6,9 +6,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail, ensure};
-use lockstep::testbed::pair::{Host, Vm, words};
-use lockstep::testbed::process::{Process, run};
-use lockstep::testbed::site::{GUEST, MAC, Namespace, Site};
+use lockstep_testbed::pair::{Host, Vm, words};
+use lockstep_testbed::process::{Process, run};
+use lockstep_testbed::site::{GUEST, MAC, Namespace, Site};
 use support::console::{Console, status};
 
 use crate::catalogue::{Service, Start};

@@ -1,8 +1,8 @@
 //! Tests that a volume keeps all copies but one when the link between two of its nodes is cut.
 
-use lockstep::testbed::process::run;
-use lockstep::testbed::site::Site;
-use lockstep::testbed::store::Store;
+use lockstep_testbed::process::run;
+use lockstep_testbed::site::Site;
+use lockstep_testbed::store::Store;
 use support::eventually;
 
 use crate::nodes::start;

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use lockstep::testbed::pair::words;
-use lockstep::testbed::process::{Process, lockstep};
-use lockstep::testbed::store::Store;
+use lockstep_testbed::pair::words;
+use lockstep_testbed::process::{Process, lockstep};
+use lockstep_testbed::store::Store;
 use support::console::{Console, reports};
 use support::diverging::{diverges_and_kills, goes_on, setup};
 use support::linux::chain_length;

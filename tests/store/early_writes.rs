@@ -3,12 +3,12 @@
 use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::net::TcpStream;
 
-use lockstep::console::status::{Health, Role, Status};
-use lockstep::replication::phase::Phase;
-use lockstep::testbed::pair::{Host, Vm, words};
-use lockstep::testbed::process::{Process, lockstep, run};
-use lockstep::testbed::site::{GUEST, Site};
-use lockstep::testbed::store::{Store, address};
+use lockstep_hypervisor::status::{Health, Role, Status};
+use lockstep_replication::phase::Phase;
+use lockstep_testbed::pair::{Host, Vm, words};
+use lockstep_testbed::process::{Process, lockstep, run};
+use lockstep_testbed::site::{GUEST, Site};
+use lockstep_testbed::store::{Store, address};
 use nix::sys::signal::Signal;
 use support::console::{Console, reports};
 use support::linux::busybox_image;

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use lockstep::testbed::pair::words;
-use lockstep::testbed::process::{Process, lockstep};
+use lockstep_testbed::pair::words;
+use lockstep_testbed::process::{Process, lockstep};
 use support::load::{Job, Load};
 use support::pair::{Pair, Setup};
 use support::{Random, seed};

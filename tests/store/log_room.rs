@@ -3,12 +3,12 @@
 use std::fs::{self, File};
 use std::path::PathBuf;
 
-use lockstep::testbed::PATIENCE;
-use lockstep::testbed::pair::words;
-use lockstep::testbed::process::{Process, run};
-use lockstep::testbed::store::address;
 use lockstep_hypervisor::control::request;
-use lockstep_machine::os::task::Runtime;
+use lockstep_os::task::Runtime;
+use lockstep_testbed::PATIENCE;
+use lockstep_testbed::pair::words;
+use lockstep_testbed::process::{Process, run};
+use lockstep_testbed::store::address;
 use nix::sys::statvfs::statvfs;
 use support::console::reports;
 use support::eventually;

@@ -2,11 +2,11 @@
 
 use std::collections::VecDeque;
 
-use lockstep::console::status::Role;
-use lockstep::replication::phase::Phase;
-use lockstep::testbed::pair::{Host, Vm, words};
-use lockstep::testbed::process::{Process, lockstep};
-use lockstep::testbed::store::{Store, address};
+use lockstep_hypervisor::status::Role;
+use lockstep_replication::phase::Phase;
+use lockstep_testbed::pair::{Host, Vm, words};
+use lockstep_testbed::process::{Process, lockstep};
+use lockstep_testbed::store::{Store, address};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use support::console::{Console, reports};

@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use lockstep::console::status::{LogNodeStatus, Role};
-use lockstep::testbed::pair::words;
-use lockstep::testbed::process::Process;
-use lockstep::testbed::store::{Store, address};
+use lockstep_hypervisor::status::{LogNodeStatus, Role};
+use lockstep_testbed::pair::words;
+use lockstep_testbed::process::Process;
+use lockstep_testbed::store::{Store, address};
 use serde_json::Value;
 use support::console::{Console, reports};
 use support::disk_pair::operations;

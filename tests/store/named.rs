@@ -5,8 +5,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
 
-use lockstep::testbed::process::Process;
-use lockstep::testbed::store::Store;
+use lockstep_testbed::process::Process;
+use lockstep_testbed::store::Store;
 use serde_json::Value;
 use support::console::{Console, reports};
 use support::eventually;

@@ -1,8 +1,8 @@
 //! The storage nodes of a test.
 
-use lockstep::testbed::process::run;
-use lockstep::testbed::site::{Namespace, Site};
-use lockstep::testbed::store::Store;
+use lockstep_testbed::process::run;
+use lockstep_testbed::site::{Namespace, Site};
+use lockstep_testbed::store::Store;
 
 /// Starts three nodes with the volume `v`, on loopback or in a site.
 #[track_caller]

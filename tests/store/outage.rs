@@ -3,12 +3,12 @@
 
 use std::path::Path;
 
-use lockstep::testbed::pair::words;
-use lockstep::testbed::process::run;
-use lockstep::testbed::store::Store;
 use lockstep_store::catalogue::Known;
 use lockstep_store::chain::clients::MAX_CLIENTS;
 use lockstep_store::client::ChainVolume;
+use lockstep_testbed::pair::words;
+use lockstep_testbed::process::run;
+use lockstep_testbed::store::Store;
 use nix::sys::signal::Signal;
 use support::console::reports;
 use support::disk_pair::{DiskPair, Disks, image};
@@ -122,7 +122,7 @@ fn a_guest_that_the_nodes_have_forgotten_keeps_its_disk() {
     let store = nodes::start(None, "16M");
     let mut pair = pair_on(&store);
     pair.operates(&["pause"]);
-    let register = lockstep::arbiter::catalogue::open(&store.arbiter.parse().unwrap()).unwrap();
+    let register = lockstep_arbiter::catalogue::open(&store.arbiter.parse().unwrap()).unwrap();
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
         let known = Known::read(register).await.unwrap();
         let number = known.newest().catalogue.volumes["v"].number;

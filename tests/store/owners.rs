@@ -2,9 +2,9 @@
 
 use std::process::Command;
 
-use lockstep::testbed::pair::words;
-use lockstep::testbed::process::{Process, lockstep, run};
-use lockstep::testbed::store::Store;
+use lockstep_testbed::pair::words;
+use lockstep_testbed::process::{Process, lockstep, run};
+use lockstep_testbed::store::Store;
 use support::console::Console;
 use support::eventually;
 use support::pair::{Pair, Setup};

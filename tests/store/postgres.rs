@@ -2,9 +2,9 @@
 
 use std::time::Instant;
 
-use lockstep::testbed::process::{Process, lockstep};
-use lockstep::testbed::site::Site;
-use lockstep::testbed::store::Store;
+use lockstep_testbed::process::{Process, lockstep};
+use lockstep_testbed::site::Site;
+use lockstep_testbed::store::Store;
 use nix::sys::signal::Signal;
 use support::disk_pair::{DiskPair, Disks, moment};
 use support::linux::{postgres_image, postgres_program};

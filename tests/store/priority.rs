@@ -1,7 +1,7 @@
 //! Which threads of a storage node run before guests.
 
-use lockstep::testbed::store::{Node, Store};
-use lockstep_machine::os::priority::set_realtime_priority;
+use lockstep_os::priority::set_realtime_priority;
+use lockstep_testbed::store::{Node, Store};
 use support::eventually;
 
 /// The name and the real-time priority in a thread's `stat`.

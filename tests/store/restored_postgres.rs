@@ -1,8 +1,8 @@
 //! Tests that an unmodified PostgreSQL with a disk and a network survives the loss of all its hosts: it is restored
 //! from its machine log on another host, and its clients notice nothing but a pause.
 
-use lockstep::testbed::pair::{Host, words};
-use lockstep::testbed::site::Site;
+use lockstep_testbed::pair::{Host, words};
+use lockstep_testbed::site::Site;
 use support::disk_pair::moment;
 use support::net::tellers::{Tellers, audit, database, server};
 use support::pair::Setup;

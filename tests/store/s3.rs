@@ -2,8 +2,9 @@
 
 use std::process::Command;
 
-use lockstep::testbed::process::{self, Process};
-use lockstep::testbed::site::Site;
+use lockstep_testbed::process;
+use lockstep_testbed::process::Process;
+use lockstep_testbed::site::Site;
 use serde_json::Value;
 use support::eventually;
 

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use lockstep::testbed::pair::words;
-use lockstep::testbed::process::{Process, lockstep, run};
-use lockstep::testbed::store::{Node, Store, address};
+use lockstep_testbed::pair::words;
+use lockstep_testbed::process::{Process, lockstep, run};
+use lockstep_testbed::store::{Node, Store, address};
 use support::eventually;
 
 /// A file system in memory, until this is dropped.

@@ -1,8 +1,8 @@
 //! Tests that a VM is not restored onto a disk that somebody else has changed since it was lost.
 
-use lockstep::testbed::pair::words;
-use lockstep::testbed::process::{Process, run};
-use lockstep::testbed::store::{Store, address};
+use lockstep_testbed::pair::words;
+use lockstep_testbed::process::{Process, run};
+use lockstep_testbed::store::{Store, address};
 use support::console::Console;
 use support::eventually;
 use support::pair::Setup;

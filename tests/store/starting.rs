@@ -1,8 +1,8 @@
 //! Tests the commands for a pair that has formed, but whose guest waits for the storage nodes to begin its log.
 
-use lockstep::testbed::agents::Agents;
-use lockstep::testbed::process::program;
-use lockstep::testbed::store::address;
+use lockstep_testbed::agents::Agents;
+use lockstep_testbed::process::program;
+use lockstep_testbed::store::address;
 use nix::sys::signal::Signal;
 use support::eventually;
 

@@ -3,8 +3,8 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use lockstep::testbed::pair::{SETTLE, words};
-use lockstep::testbed::process::Process;
+use lockstep_testbed::pair::{SETTLE, words};
+use lockstep_testbed::process::Process;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;

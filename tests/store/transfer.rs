@@ -5,8 +5,8 @@ use std::io::{Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::process::{Command, Stdio};
 
-use lockstep::testbed::process::{lockstep, program};
-use lockstep::testbed::store::Store;
+use lockstep_testbed::process::{lockstep, program};
+use lockstep_testbed::store::Store;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use support::eventually;

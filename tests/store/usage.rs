@@ -2,7 +2,7 @@
 
 use std::process::{Command, Stdio};
 
-use lockstep::testbed::process::{lockstep, program};
+use lockstep_testbed::process::{lockstep, program};
 
 #[test]
 fn the_first_steps_work() {

@@ -6,15 +6,16 @@ use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use lockstep::arbiter::catalogue;
-use lockstep::testbed::process::run;
-use lockstep::testbed::store::Node;
+use lockstep_arbiter::catalogue;
 use lockstep_store::catalogue::Known;
 use lockstep_store::client::ChainVolume;
 use lockstep_store::volume::Volume;
+use lockstep_testbed::process::run;
+use lockstep_testbed::store::Node;
 use nix::sys::signal::Signal;
 use support::{Random, count_from, eventually, seed};
 

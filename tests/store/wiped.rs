@@ -3,10 +3,10 @@
 
 use std::path::Path;
 
-use lockstep::testbed::agents::Agents;
-use lockstep::testbed::pair::words;
-use lockstep::testbed::process::{Process, run};
-use lockstep::testbed::store::{Store, address};
+use lockstep_testbed::agents::Agents;
+use lockstep_testbed::pair::words;
+use lockstep_testbed::process::{Process, run};
+use lockstep_testbed::store::{Store, address};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use support::eventually;

@@ -3,11 +3,11 @@
 
 use std::time::Instant;
 
-use lockstep::log::entry::Body;
-use lockstep::log::frame::{Frame, FrameKind};
-use lockstep::log::stream::EntryStream;
-use lockstep::machine::interface::Control;
-use lockstep::replication::message::ENTRIES_HEAD;
+use lockstep_machine::log::entry::Body;
+use lockstep_machine::log::frame::{Frame, FrameKind};
+use lockstep_machine::log::stream::EntryStream;
+use lockstep_machine::machine::interface::Control;
+use lockstep_replication::message::ENTRIES_HEAD;
 
 /// The record of one logging channel.
 #[derive(Default)]

@@ -9,7 +9,7 @@ use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use lockstep::testbed::process::program;
+use lockstep_testbed::process::program;
 use nix::sched::{CloneFlags, setns};
 
 use crate::registry::Registry;

@@ -4,12 +4,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use lockstep::console::client::{Client, Options, What};
-use lockstep::console::control;
-use lockstep::console::status::Status;
-use lockstep::os::task::Runtime;
-use lockstep::testbed::process::Process;
-use lockstep::testbed::site::Namespace;
+use lockstep_hypervisor::console::client::{Client, Options, What};
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::status::Status;
+use lockstep_os::task::Runtime;
+use lockstep_testbed::process::Process;
+use lockstep_testbed::site::Namespace;
 use tokio::sync::{mpsc, watch};
 
 use crate::{eventually, within};
@@ -187,7 +187,7 @@ fn note(seen: &mut Seen, at: Instant, what: What) {
 
 /// The status of the host at `address`. `None`: it does not answer.
 pub fn status(address: &str, namespace: Option<&Namespace>) -> Option<Status> {
-    within(namespace, || runtime().block_on(control::status(address, Duration::from_secs(5))).ok())
+    within(namespace, || runtime().block_on(request::status(address, Duration::from_secs(5))).ok())
 }
 
 /// Waits until `wanted` returns a value for a replica's status. Panics if the replica ends.

@@ -4,12 +4,12 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use lockstep::arbiter::Arbiter;
-use lockstep::arbiter::register::RegisterFile;
-use lockstep::console::status::Status;
-use lockstep::testbed::pair::{Host, words};
-use lockstep::testbed::process::{Process, run};
-use lockstep::testbed::site::Site;
+use lockstep_arbiter::Arbiter;
+use lockstep_arbiter::register::RegisterFile;
+use lockstep_hypervisor::status::Status;
+use lockstep_testbed::pair::{Host, words};
+use lockstep_testbed::process::{Process, run};
+use lockstep_testbed::site::Site;
 use nix::sys::signal::Signal;
 use tempfile::TempDir;
 

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use lockstep::arbiter::register::RegisterFile;
-use lockstep::testbed::pair::{Vm, words};
-use lockstep::testbed::process::Process;
+use lockstep_arbiter::register::RegisterFile;
+use lockstep_testbed::pair::{Vm, words};
+use lockstep_testbed::process::Process;
 
 use crate::console::Console;
 use crate::linux::{chain_length, compiled_image};

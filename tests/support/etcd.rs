@@ -3,8 +3,8 @@
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
 
-use lockstep::testbed::ensemble::Port;
-use lockstep::testbed::process::Process;
+use lockstep_testbed::ensemble::Port;
+use lockstep_testbed::process::Process;
 use tempfile::TempDir;
 
 use crate::eventually;

@@ -1,4 +1,4 @@
-//! What the test suites share. It builds on [`lockstep::testbed`], which starts all processes, networks and proxies.
+//! What the test suites share. It builds on [`lockstep_testbed`], which starts all processes, networks and proxies.
 //!
 //! | module | purpose |
 //! | --- | --- |
@@ -43,38 +43,37 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use lockstep::os::task::Runtime;
-use lockstep::testbed;
-use lockstep::testbed::site::Namespace;
 pub use lockstep_kernels::random::Random;
+use lockstep_os::task::Runtime;
+use lockstep_testbed::site::Namespace;
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 
 /// The longest time that a test waits for an expected event.
-pub const PATIENCE: Duration = testbed::PATIENCE;
+pub const PATIENCE: Duration = lockstep_testbed::PATIENCE;
 
 /// The program under test, as text for command lines.
 pub fn lockstep_path() -> &'static str {
-    static PATH: LazyLock<PathBuf> = LazyLock::new(testbed::process::program);
+    static PATH: LazyLock<PathBuf> = LazyLock::new(lockstep_testbed::process::program);
     PATH.to_str().expect("its path is text")
 }
 
 /// Waits until `look` returns a value.
 #[track_caller]
 pub fn eventually<T>(what: &str, look: impl FnMut() -> Option<T>) -> T {
-    testbed::eventually(what, look).unwrap()
+    lockstep_testbed::eventually(what, look).unwrap()
 }
 
 /// Waits until a storage node on loopback is in the catalogue. It prints its addresses before that, and answers after.
 #[track_caller]
-pub fn is_listed(node: &testbed::process::Process) {
+pub fn is_listed(node: &lockstep_testbed::process::Process) {
     let address = node.address("NBD at").unwrap().replace(":10809", ":7720");
-    let runtime = lockstep::os::task::Runtime::single_threaded().unwrap();
+    let runtime = lockstep_os::task::Runtime::single_threaded().unwrap();
     eventually("a storage node answers", || runtime.block_on(lockstep_store::link::state(Some(address.clone()))).ok());
 }
 
 /// Waits until SIGSTOP has stopped a process. Its other threads run on until one of them has taken the signal.
 #[track_caller]
-pub fn is_stopped(process: &testbed::process::Process) {
+pub fn is_stopped(process: &lockstep_testbed::process::Process) {
     let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
     let has_stopped = || matches!(waitid(Id::Pid(process.pid()), flags), Ok(WaitStatus::Stopped(..)));
     eventually("the process is stopped", || has_stopped().then_some(()));
@@ -100,7 +99,7 @@ pub fn background() -> tokio::runtime::Handle {
 
 /// Cargo's directory for the files of tests, `target/tmp`. Unlike `/tmp`, it is on a disk.
 pub fn scratch() -> PathBuf {
-    let program = testbed::process::program();
+    let program = lockstep_testbed::process::program();
     let scratch = program.ancestors().nth(2).expect("the program is TARGET/PROFILE/lockstep").join("tmp");
     std::fs::create_dir_all(&scratch).expect("a directory");
     scratch

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use lockstep::machine::{Backend, root_image};
-use lockstep::testbed::process;
+use lockstep_machine::machine::{Backend, root_image};
+use lockstep_testbed::process;
 
 /// Makes the root image of a program, and registers it in this process. Other test programs that run at the same time
 /// use the same cache, so nothing in it may be removed.

@@ -3,7 +3,7 @@
 //! `--net user` makes a guest's connections with the host's sockets, and `-p`, `--network` and container images imply
 //! it. Sites and computers have no way out. A test that runs such a guest without them calls [`go_offline`] first.
 
-use lockstep::testbed::process::run;
+use lockstep_testbed::process::run;
 use nix::sched::{CloneFlags, unshare};
 
 thread_local!(static HAS_MOVED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) });

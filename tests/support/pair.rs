@@ -5,11 +5,12 @@ use std::path::PathBuf;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-use lockstep::arbiter::register::RegisterFile;
-use lockstep::console::status::Status;
-use lockstep::testbed::pair::{Host, Vm, words};
-use lockstep::testbed::process::{self, Process};
-use lockstep::testbed::site::{Site, net_option};
+use lockstep_arbiter::register::RegisterFile;
+use lockstep_hypervisor::status::Status;
+use lockstep_testbed::pair::{Host, Vm, words};
+use lockstep_testbed::process;
+use lockstep_testbed::process::Process;
+use lockstep_testbed::site::{Site, net_option};
 use nix::sys::signal::Signal;
 
 use crate::console::{Console, reports, status};

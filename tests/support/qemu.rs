@@ -6,8 +6,6 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-use lockstep::guest;
-
 /// The longest time for one guest. Even slow emulation needs much less.
 const DEADLINE: Duration = Duration::from_secs(120);
 
@@ -31,7 +29,7 @@ impl Qemu {
 
     /// Boots the built-in guest with a clock that counts its instructions. So this machine's load moves no tick.
     pub fn with_counted_time(command_line: &str) -> Self {
-        Self::start(guest::IMAGE, command_line, None, None, &["-icount", "shift=3,sleep=off"])
+        Self::start(lockstep_guests::IMAGE, command_line, None, None, &["-icount", "shift=3,sleep=off"])
     }
 
     /// Boots the built-in guest with a network card that has these options, connected to QEMU's back end `netdev`.
@@ -39,12 +37,12 @@ impl Qemu {
         if netdev == "user" {
             crate::offline::go_offline();
         }
-        Self::start(guest::IMAGE, command_line, Some((netdev, options)), None, &[])
+        Self::start(lockstep_guests::IMAGE, command_line, Some((netdev, options)), None, &[])
     }
 
     /// Boots the built-in guest with this raw image as its disk.
     pub fn with_disk(command_line: &str, disk: &Path) -> Self {
-        Self::start(guest::IMAGE, command_line, None, Some(disk), &[])
+        Self::start(lockstep_guests::IMAGE, command_line, None, Some(disk), &[])
     }
 
     /// Kills QEMU, as a simulated power failure.
@@ -103,7 +101,7 @@ impl Qemu {
 
     /// Boots the built-in guest without a network.
     pub fn builtin(command_line: &str) -> Self {
-        Self::boot(guest::IMAGE, command_line)
+        Self::boot(lockstep_guests::IMAGE, command_line)
     }
 
     /// Reads more output. Returns false at its end.

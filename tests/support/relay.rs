@@ -11,10 +11,11 @@ use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use lockstep::log::frame::{self, Frame, FrameKind};
-use lockstep::os::task::Runtime;
-use lockstep::testbed::proxy::{Carrier, Proxy};
-use lockstep::testbed::site::Namespace;
+use lockstep_machine::log::frame;
+use lockstep_machine::log::frame::{Frame, FrameKind};
+use lockstep_os::task::Runtime;
+use lockstep_testbed::proxy::{Carrier, Proxy};
+use lockstep_testbed::site::Namespace;
 use lockstep_transport::Service;
 
 use crate::account::Account;

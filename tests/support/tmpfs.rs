@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use lockstep::testbed::process::run;
+use lockstep_testbed::process::run;
 
 /// It is mounted until this is dropped.
 pub struct Tmpfs(PathBuf);

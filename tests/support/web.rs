@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
 
-use lockstep::testbed::process::Process;
+use lockstep_testbed::process::Process;
 use serde_json::Value;
 
 /// The web page of a daemon: `HOST:PORT`.

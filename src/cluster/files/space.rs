@@ -2,11 +2,10 @@
 //! space of each host.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use std::{fs, io};
 
 use lockstep_hypervisor::console::archive;
 use lockstep_hypervisor::console::stored::Segment;
@@ -59,7 +58,7 @@ impl AgentSpace {
     }
 
     /// These images never give way.
-    pub(crate) fn keep_images(&self, ids: BTreeSet<RootId>) {
+    pub fn keep_images(&self, ids: BTreeSet<RootId>) {
         *self.needed() = Some(ids);
     }
 
@@ -148,7 +147,6 @@ fn files_in(directory: &Path, kind: Kind, is_wanted: impl Fn(&str) -> bool) -> V
 
 /// Why the usage of a host is not known.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Unknown {
     /// It is down, or its agent is.
     #[error("it does not answer")]

@@ -54,14 +54,12 @@ impl fmt::Display for Compose {
 }
 
 /// The options of this process that choose the project. `docker compose` has them too.
-#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
-pub(crate) fn project_options() -> &'static [String] {
+pub fn project_options() -> &'static [String] {
     &current().options
 }
 
 /// `docker compose`, for the project of this process.
-#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
-pub(crate) fn docker_compose() -> String {
+pub fn docker_compose() -> String {
     project_options().iter().fold("docker compose".into(), |command, word| format!("{command} {}", quoted(word)))
 }
 

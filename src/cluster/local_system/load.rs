@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 /// The processors that this process may use.
-pub(crate) fn processors() -> u32 {
+pub fn processors() -> u32 {
     static PROCESSORS: LazyLock<u32> =
         LazyLock::new(|| std::thread::available_parallelism().map_or(1, |count| count.get() as u32));
     *PROCESSORS
@@ -11,7 +11,7 @@ pub(crate) fn processors() -> u32 {
 
 /// The threads that are runnable now, for each processor; 0 if that is unknown. The load averages would show an overload
 /// only after a minute, and long after its end.
-pub(crate) fn current() -> u64 {
+pub fn current() -> u64 {
     let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     runnable(&text).unwrap_or(0) / u64::from(processors())
 }

@@ -15,26 +15,21 @@
 //! | `port_holder` | finds the process that has a port |
 //! | `shutdown` | whether the host shuts down, and which process then waits for which |
 //! | `runs` | the output and the status of the VMs of `run -d` |
+//! | `interruptible` | runs long work so that a signal can end the command |
 //! | `invocation` | gives the commands in messages the options with which the user has called Compose |
 
 pub mod background_io;
-#[doc(hidden)]
+pub mod interruptible;
 pub mod invocation;
-pub(crate) mod load;
-#[doc(hidden)]
+pub mod load;
 pub mod memory;
-#[doc(hidden)]
 pub mod options_file;
-pub(crate) mod port_holder;
-#[doc(hidden)]
+pub mod port_holder;
 pub mod ports;
 pub mod process;
 pub mod report;
 pub mod reporter;
-#[doc(hidden)]
 pub mod runs;
-#[doc(hidden)]
 pub mod shutdown;
-pub(crate) mod supervisor;
-#[doc(hidden)]
+pub mod supervisor;
 pub mod trials;

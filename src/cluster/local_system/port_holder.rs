@@ -1,15 +1,14 @@
 //! Finds the process that has a port of this host, in `/proc`. Only root finds those of other users.
 
-use std::fmt;
-use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
+use std::{fmt, fs};
 
 use lockstep_hypervisor::net::user::publish::{Ports, Protocol};
 
 /// A socket that a process has open.
 #[derive(Clone, Debug)]
-pub(crate) struct Socket {
+pub struct Socket {
     descriptor: PathBuf,
     /// `socket:[INODE]`
     target: PathBuf,
@@ -42,6 +41,7 @@ impl Socket {
         Socket::of(pid, &Vec::from_iter(String::from_utf8_lossy(&sockets).lines().filter_map(inode)))
     }
 
+    /// Whether the socket still exists.
     pub fn is_open(&self) -> bool {
         fs::read_link(&self.descriptor).is_ok_and(|target| target == self.target)
     }
@@ -49,9 +49,10 @@ impl Socket {
 
 /// A process that has a port.
 #[derive(Clone, Debug)]
-pub(crate) struct Holder {
+pub struct Holder {
     pid: u32,
     name: String,
+    /// The socket that has the port.
     pub socket: Socket,
 }
 

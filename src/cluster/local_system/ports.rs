@@ -7,7 +7,7 @@ use lockstep_hypervisor::net::user::publish::{Listener, OpenError, Ports, Scope}
 const DNS: u16 = 53;
 
 /// Whether a VM gets the LAN's broadcasts at its address. Each host's published port would give it another copy.
-pub(crate) fn hears_broadcasts(address: Option<&Address>) -> bool {
+pub fn hears_broadcasts(address: Option<&Address>) -> bool {
     address.is_some_and(|address| !address.is_routed)
 }
 

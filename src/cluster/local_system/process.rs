@@ -41,25 +41,25 @@ impl Process {
     }
 
     /// How it has ended, as long as it is a zombie. It stays one until its last thread has freed its memory.
-    pub(crate) fn zombie_status(&self) -> Option<ExitStatus> {
+    pub fn zombie_status(&self) -> Option<ExitStatus> {
         // Without the right to trace it, the field is 0.
         stat_field(self.pid, 52, true).filter(|status| *status != 0).map(ExitStatus::from_raw)
     }
 
     /// Sends it SIGTERM, if it still runs here.
-    pub(crate) fn terminate(&self) {
+    pub fn terminate(&self) {
         self.signal(Signal::SIGTERM);
     }
 
     /// Whether it has a handler for a signal.
-    pub(crate) fn catches(&self, signal: Signal) -> bool {
+    pub fn catches(&self, signal: Signal) -> bool {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
         let caught = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigCgt:")?.trim(), 16).ok());
         caught.is_some_and(|mask| (mask >> (signal as i32 - 1)) & 1 == 1)
     }
 
     /// Sends it a signal, if it still runs here.
-    pub(crate) fn signal(&self, signal: Signal) {
+    pub fn signal(&self, signal: Signal) {
         if self.runs_here() {
             // It may have ended at this moment.
             let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(self.pid as i32), signal);
@@ -98,8 +98,9 @@ fn started(pid: u32) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::process::{Command, Stdio};
+
+    use super::*;
 
     #[test]
     fn a_process_is_gone_when_it_is_dead_and_not_before() {

@@ -24,7 +24,6 @@ const MAX_ERROR_CHARS: usize = 1000;
 /// The report of a host's daemon or agent. It is sent as JSON, so later releases can add to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct HostReport {
     /// The disks of its data directories.
     pub disks: Vec<Disk>,
@@ -36,7 +35,6 @@ pub struct HostReport {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_outdated_arbiter: bool,
     /// Its failure in the trial of replay.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failed_trial: Option<FailedTrial>,
 }
@@ -44,7 +42,6 @@ pub struct HostReport {
 /// A back end of this host has failed the trial of replay.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[doc(hidden)]
 pub struct FailedTrial {
     /// Its name.
     pub backend: String,
@@ -73,7 +70,6 @@ impl std::fmt::Display for FailedTrial {
 
 /// The answer of a machine's daemon.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Daemon {
     /// By how many seconds its clock differs from this computer's.
     pub clock_difference_s: u64,
@@ -84,7 +80,6 @@ pub struct Daemon {
 /// The file system of a data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Disk {
     /// The directory.
     pub path: String,
@@ -95,7 +90,6 @@ pub struct Disk {
     /// What is left of it, as `df` shows it.
     pub available_bytes: Option<u64>,
     /// Whether it is [full](DiskFault::Full) only because it has no inodes left.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lacks_inodes: bool,
 }
@@ -103,7 +97,6 @@ pub struct Disk {
 /// What is wrong with a disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum DiskFault {
     /// It has no room.
     Full,
@@ -122,7 +115,6 @@ pub enum DiskFault {
 /// A process that a daemon or an agent keeps running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum Service {
     /// `lockstep cluster start`.
     Daemon,
@@ -136,7 +128,6 @@ pub enum Service {
 
 /// A process that has ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Failure {
     /// Which one.
     pub service: Service,
@@ -186,7 +177,7 @@ impl DiskProbe {
 
     /// The same for a probe that is repeated all the time. It mostly overwrites its last block, because a new file
     /// costs the disk several more.
-    pub(crate) fn start_light(directory: &Path) -> io::Result<Self> {
+    pub fn start_light(directory: &Path) -> io::Result<Self> {
         let mut last: Option<(File, Instant)> = None;
         Self::start_with(directory, move |directory| {
             let (file, created) = match last.take().filter(|(_, created)| created.elapsed() < NEW_FILE_AFTER) {

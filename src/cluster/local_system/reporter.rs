@@ -13,7 +13,7 @@ use super::report::{DiskFault, DiskProbe, Failure, HostReport, Service};
 use super::trials;
 
 /// The agent's file with the process of its storage node. The node's output is in the same with `.log`.
-pub(crate) const NODE: &str = "storage.node";
+pub const NODE: &str = "storage.node";
 
 /// How much of the end of a log is searched for its last error.
 const TAIL_BYTES: u64 = 4096;

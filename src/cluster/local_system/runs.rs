@@ -57,7 +57,7 @@ impl RunDirectory {
     }
 
     /// The runs in `parent` that have started, the newest first.
-    pub(crate) fn list(parent: &Path) -> Vec<(Self, Record)> {
+    pub fn list(parent: &Path) -> Vec<(Self, Record)> {
         let directories = fs::read_dir(parent).into_iter().flatten().flatten().map(|entry| RunDirectory(entry.path()));
         let mut all = Vec::from_iter(directories.filter_map(|it| it.read().map(|record| (it, record))));
         all.sort_by_key(|(_, record)| std::cmp::Reverse(record.started_ns));
@@ -83,7 +83,8 @@ impl RunDirectory {
         self.0.join("messages")
     }
 
-    pub(crate) fn read(&self) -> Option<Record> {
+    /// The run's record, if it has been written.
+    pub fn read(&self) -> Option<Record> {
         serde_json::from_slice(&files::read(&self.0.join(RECORD), MAX_RECORD_BYTES).ok()?).ok()
     }
 
@@ -97,7 +98,8 @@ impl RunDirectory {
         self.write(&Record { ended_ns: Some(wall_clock_ns()), exit_status: Some(exit_status), ..record })
     }
 
-    pub(crate) fn has_ended(&self) -> bool {
+    /// Whether the run's process is gone.
+    pub fn has_ended(&self) -> bool {
         let is_locked = |file: File| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
         !File::open(self.messages()).is_ok_and(is_locked) || self.read().is_some_and(|it| it.ended_ns.is_some())
     }

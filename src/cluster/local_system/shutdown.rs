@@ -13,14 +13,14 @@ use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
 /// The variable with the path of the lock.
-pub(crate) const LOCK_VARIABLE: &str = "LOCKSTEP_SHUTDOWN_LOCK";
+pub const LOCK_VARIABLE: &str = "LOCKSTEP_SHUTDOWN_LOCK";
 /// How long a replica may need to take the lock after its signal.
 const REACTION_TIME: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The test of `sd_booted(3)`.
-pub(crate) fn has_systemd() -> bool {
+pub fn has_systemd() -> bool {
     Path::new("/run/systemd/system").is_dir()
 }
 
@@ -30,7 +30,7 @@ async fn systemctl(command: &str) -> Option<String> {
 }
 
 /// Whether systemd is shutting this host down. If so, this process gets the time for that.
-pub(crate) async fn has_begun() -> bool {
+pub async fn has_begun() -> bool {
     if !has_systemd() {
         return false;
     }
@@ -42,18 +42,18 @@ pub(crate) async fn has_begun() -> bool {
 }
 
 /// Whether this host stays off after the shutdown that has begun.
-pub(crate) async fn is_power_off() -> bool {
+pub async fn is_power_off() -> bool {
     let is_reboot = |unit: &str| matches!(unit, "reboot.target" | "soft-reboot.target" | "kexec.target");
     systemctl("list-jobs").await.is_some_and(|jobs| !jobs.is_empty() && !jobs.split_whitespace().any(is_reboot))
 }
 
 /// The lock of the agent with this directory.
-pub(crate) fn lock_path(agent: &Path) -> PathBuf {
+pub fn lock_path(agent: &Path) -> PathBuf {
     agent.join("shutdown.lock")
 }
 
 /// Waits until no replica holds this lock.
-pub(crate) async fn await_lock(path: &Path) {
+pub async fn await_lock(path: &Path) {
     sleep(REACTION_TIME).await;
     while File::open(path).is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock))) {
         expect_shutdown();

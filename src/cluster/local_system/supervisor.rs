@@ -42,19 +42,19 @@ pub fn installed_program() -> PathBuf {
 }
 
 /// Whether a child would run the very program that this process runs.
-pub(crate) fn is_own_program_installed() -> bool {
+pub fn is_own_program_installed() -> bool {
     is_installed(Path::new(OWN_PROGRAM))
 }
 
 /// Whether a child would run this very file.
-pub(crate) fn is_installed(program: &Path) -> bool {
+pub fn is_installed(program: &Path) -> bool {
     let file = |path: &Path| std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
     file(program).is_some_and(|own| Some(own) == file(&installed_program()))
 }
 
 /// What becomes of a child when this process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Lifetime {
+pub enum Lifetime {
     /// It gets SIGTERM.
     EndsWithParent,
     /// It goes on, in a session of its own.
@@ -62,8 +62,10 @@ pub(crate) enum Lifetime {
 }
 
 /// How a child is started.
-pub(crate) struct Launch<'a> {
+pub struct Launch<'a> {
+    /// The words of the child's command line.
     pub arguments: &'a [String],
+    /// Whether the child outlives its parent.
     pub lifetime: Lifetime,
     /// Whether it gets the priority of the replicas' I/O threads, which would keep it from answering them otherwise.
     pub is_realtime: bool,
@@ -72,7 +74,8 @@ pub(crate) struct Launch<'a> {
 }
 
 /// A child that was started.
-pub(crate) struct Child {
+pub struct Child {
+    /// Identifies the child after a restart of its parent.
     pub process: Process,
     /// Ends when all threads of the child have, so that its files are closed.
     end: JoinHandle<io::Result<ExitStatus>>,
@@ -140,7 +143,7 @@ impl Launch<'_> {
 }
 
 /// A service that is started again when it has ended.
-pub(crate) struct Supervised {
+pub struct Supervised {
     /// The shortest time between two starts.
     pause: Duration,
     started: Option<Instant>,
@@ -150,10 +153,12 @@ pub(crate) struct Supervised {
 }
 
 impl Supervised {
+    /// `pause` is the shortest time between two starts. `inherited` is a child of an earlier parent.
     pub fn new(pause: Duration, inherited: Option<Process>) -> Self {
         Supervised { pause, started: None, inherited, child: None }
     }
 
+    /// Whether the child is running.
     pub fn runs(&self) -> bool {
         match &self.child {
             Some(child) => !child.end.is_finished(),
@@ -171,7 +176,6 @@ impl Supervised {
     }
 
     /// Ends the child, which ends itself if an orderly end takes too long. The next one need not pause.
-    #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
     pub async fn stop(&mut self) {
         if let Some(child) = self.child.as_mut().filter(|child| !child.end.is_finished()) {
             let _ = nix::sys::signal::kill(Pid::from_raw(child.process.pid as i32), Signal::SIGTERM);

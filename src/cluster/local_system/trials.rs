@@ -8,7 +8,8 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use flate2::Compression;
 use flate2::read::GzDecoder;
@@ -51,12 +52,12 @@ pub fn set_failure(failure: FailedTrial) {
 }
 
 /// That failure.
-pub(crate) fn failure() -> Option<&'static FailedTrial> {
+pub fn failure() -> Option<&'static FailedTrial> {
     FAILURE.get()
 }
 
 /// Whether new VMs use `process` because KVM has failed. `None`: the trial does not decide their back end.
-pub(crate) fn falls_back() -> Option<bool> {
+pub fn falls_back() -> Option<bool> {
     MAY_FALL_BACK.load(Relaxed).then(|| failure().is_some_and(|failure| failure.falls_back))
 }
 

@@ -1,5 +1,4 @@
-//! The records of replicas and hosts: JSON objects. Later versions may add fields. Readers ignore unknown fields, and
-//! reject a record with a newer version number.
+//! The records of replicas and hosts: what their processes publish while they run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,16 +7,10 @@ use lockstep_hypervisor::console_port::Port;
 use lockstep_hypervisor::status::{Role, VolumeStatus};
 use lockstep_image::roots::RootId;
 use lockstep_replication::phase::Phase;
-use serde::de::DeserializeOwned;
+use lockstep_spec::document::Document;
 use serde::{Deserialize, Serialize};
 
 use crate::local_system::process::Process;
-
-/// The version of the records that this program writes, and the newest that it reads.
-pub const VERSION: u32 = 1;
-
-/// The most bytes of a record that are read.
-pub const MAX_BYTES: usize = 64 << 10;
 
 /// A replica: a process that runs or protects a VM.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,13 +53,12 @@ pub struct Replica {
 
 impl Replica {
     /// Its console port, at which no other VM is taken for it.
-    #[doc(hidden)]
     pub fn port(&self) -> Port<'_> {
         Port::of(&self.vm, &self.control)
     }
 
     /// Whether it can never run the VM again: another process has won a later generation, and does not share it.
-    pub(crate) fn is_beaten_by(&self, claim: &Claim) -> bool {
+    pub fn is_beaten_by(&self, claim: &Claim) -> bool {
         let number = u64::from_str_radix(&self.process.number, 16);
         (1..claim.generation).contains(&self.generation) && number.is_ok_and(|number| !claim.names(number))
     }
@@ -156,43 +148,6 @@ pub struct GuestEnd {
     pub exited: bool,
 }
 
-/// What is wrong with a record.
-#[derive(Debug, thiserror::Error)]
-pub enum RecordError {
-    /// It is too long.
-    #[error("it is longer than {MAX_BYTES} bytes")]
-    Long,
-    /// It is not a valid JSON record.
-    #[error("it cannot be read")]
-    Json(#[source] serde_json::Error),
-    /// It is newer than this program.
-    #[error("it is of version {0}; this program understands {VERSION}")]
-    Version(u32),
-}
-
-/// The JSON content of a node.
-pub trait Document: Serialize + DeserializeOwned + Clone + PartialEq + Send + Sync + 'static {
-    /// The version of its format.
-    fn version(&self) -> u32;
-
-    /// Encodes it.
-    fn to_bytes(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("strings and numbers can be written")
-    }
-
-    /// Decodes it.
-    fn from_bytes(bytes: &[u8]) -> Result<Self, RecordError> {
-        if bytes.len() > MAX_BYTES {
-            return Err(RecordError::Long);
-        }
-        let record: Self = serde_json::from_slice(bytes).map_err(RecordError::Json)?;
-        match record.version() {
-            1..=VERSION => Ok(record),
-            other => Err(RecordError::Version(other)),
-        }
-    }
-}
-
 /// A document that a process publishes while it runs.
 pub trait Record: Document {
     /// The process that it belongs to.
@@ -225,8 +180,10 @@ impl Record for Host {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use lockstep_spec::document::{MAX_BYTES, RecordError, VERSION};
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn a_record_survives_and_later_versions_may_add_to_it() {

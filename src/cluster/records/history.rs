@@ -7,9 +7,8 @@ use std::time::Duration;
 use lockstep_arbiter::SharedValue;
 use lockstep_hypervisor::host::events::Event;
 use lockstep_os::maxima::maximum;
+use lockstep_spec::document::{Document, MAX_BYTES, RecordError, VERSION};
 use serde::{Deserialize, Serialize};
-
-use super::{Document, MAX_BYTES, RecordError, VERSION};
 
 /// How many events are kept.
 pub const KEPT: usize = 64;
@@ -105,9 +104,6 @@ pub fn append(events: &dyn SharedValue, event: &Event) -> Result<(), HistoryErro
         // Another host was faster.
     }
 }
-
-#[doc(hidden)]
-pub use crate::released::in_history::*;
 
 #[cfg(test)]
 mod tests {

@@ -10,22 +10,27 @@ use serde::{Deserialize, Serialize};
 use super::table::Table;
 
 /// The most ports of a service that are listed.
-#[cfg(feature = "arbiter")]
 const MAX_PORTS: usize = 1024;
 
 /// One service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Listing {
+pub struct Listing {
+    /// The name of the Compose project.
     pub project: String,
+    /// The service's name in the files.
     pub service: String,
     /// The name that its container would have in Docker.
     pub name: String,
+    /// The image's name in the files.
     pub image: String,
+    /// The service's labels.
     pub labels: BTreeMap<String, String>,
+    /// The full names of the service's networks.
     pub networks: BTreeSet<String>,
     /// Each as `PORT[-PORT][/PROTOCOL]`.
     pub ports: BTreeSet<String>,
+    /// Whether the service or its image has a health check.
     pub has_health_check: bool,
     /// Whether it mounts `docker.sock` itself.
     pub has_socket: bool,
@@ -36,9 +41,15 @@ pub(crate) struct Listing {
     pub depends_on: Option<BTreeMap<String, bool>>,
 }
 
+/// Whether these labels are for Traefik or caddy-docker-proxy.
+pub fn expect_proxy(labels: &BTreeMap<String, String>) -> bool {
+    let is_disabled = labels.get("traefik.enable").is_some_and(|value| value.eq_ignore_ascii_case("false"));
+    let has = |proxy| labels.keys().any(|name| name.split(['.', '_']).next() == Some(proxy));
+    has("traefik") && !is_disabled || has("caddy")
+}
+
 impl Listing {
     /// Its ports one by one, each with its protocol.
-    #[cfg(feature = "arbiter")]
     pub fn exposed_ports(&self) -> BTreeSet<(u16, String)> {
         let ranges = self.ports.iter().filter_map(|text| {
             let (range, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
@@ -49,7 +60,6 @@ impl Listing {
     }
 
     /// Whether its socket shows the other service.
-    #[cfg(feature = "arbiter")]
     pub fn sees(&self, other: &Listing) -> bool {
         self.has_socket && (self.socket_shows_all == Some(true) || !self.networks.is_disjoint(&other.networks))
     }
@@ -58,15 +68,16 @@ impl Listing {
 /// The services of one VM.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Row {
+pub struct Row {
     /// The `id` of its specification, which tells it from a later VM of its name.
     pub id: Option<u32>,
     /// When `up` has first seen it, in seconds since 1970.
     pub created: u64,
+    /// The services that run in the VM.
     pub services: Vec<Listing>,
 }
 
 /// All rows, by VM.
-pub(crate) fn table(sessions: &Arc<Sessions>) -> Table<String, Row> {
+pub fn table(sessions: &Arc<Sessions>) -> Table<String, Row> {
     Table::open(sessions, "listings")
 }

@@ -35,7 +35,7 @@
 //! | module | what is in it |
 //! | --- | --- |
 //! | [`paths`] | the paths of the tree above |
-//! | `documents` | the encoding of all records, and the records of hosts and replicas |
+//! | `documents` | the records of hosts and replicas |
 //! | [`placement`] | the hosts of a VM's replicas |
 //! | [`history`] | the events of a VM |
 //! | `table` | reads and changes a record with one row for each VM or volume |
@@ -46,15 +46,13 @@
 
 mod documents;
 pub mod history;
-pub(crate) mod listings;
-#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
-pub(crate) mod notifications;
+pub mod listings;
+#[cfg(feature = "full")]
+pub mod notifications;
 pub mod paths;
 pub mod placement;
 pub mod publication;
 pub mod replica_entry;
-pub(crate) mod table;
+pub mod table;
 
-pub use self::documents::{Document, Failure, GuestEnd, Host, MAX_BYTES, Record, RecordError, Replica, VERSION};
-#[doc(hidden)]
-pub use crate::released::in_records::*;
+pub use self::documents::{Failure, GuestEnd, Host, Record, Replica};

@@ -11,17 +11,21 @@ use serde::{Deserialize, Serialize};
 use ureq::http::Uri;
 
 const DEFAULT_INTERVAL_S: u64 = 30;
-pub(crate) const MAX_INTERVAL_S: u64 = 3600;
+/// The longest time between two pings.
+pub const MAX_INTERVAL_S: u64 = 3600;
 const MAX_URL_BYTES: usize = 2000;
 
 /// Where a cluster sends its notifications.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Settings {
+    /// The receiver of notifications.
     pub url: Option<SecretUrl>,
+    /// The form in which the receiver takes them.
     pub format: Format,
     /// The dead man's switch.
     pub ping: Option<SecretUrl>,
+    /// The time between two pings.
     pub interval_s: Option<u64>,
 }
 
@@ -51,8 +55,11 @@ pub fn queue_path(sessions: &Sessions) -> String {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct DeliveryState {
+    /// The messages that are still to be sent.
     pub queue: Vec<IgnoredAny>,
+    /// Why the first of them was not delivered.
     pub retry: Option<Retry>,
+    /// Why the last ping has failed.
     pub ping_error: Option<String>,
 }
 
@@ -60,11 +67,13 @@ pub struct DeliveryState {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Retry {
+    /// The number of failed attempts in a row.
     pub failures: u32,
     /// How many of them were refusals of the first item by itself.
     pub refusals: u32,
     /// The rounds until the next attempt.
     pub wait: u32,
+    /// Why the last attempt has failed.
     pub error: String,
 }
 
@@ -84,7 +93,7 @@ pub enum Format {
 
 impl Format {
     /// The one that the server's name suggests.
-    pub(crate) fn of(url: &SecretUrl) -> Self {
+    pub fn of(url: &SecretUrl) -> Self {
         match url.0.host().unwrap_or_default().to_ascii_lowercase().as_str() {
             "hooks.slack.com" => Format::Slack,
             "discord.com" if url.0.path().ends_with("/slack") => Format::Slack,
@@ -119,12 +128,13 @@ impl fmt::Display for Format {
 pub struct SecretUrl(Uri);
 
 impl SecretUrl {
-    pub(crate) fn expose(&self) -> &Uri {
+    /// The whole URL, with its secrets.
+    pub fn expose(&self) -> &Uri {
         &self.0
     }
 
     /// `USER:PASSWORD`, percent-encoded.
-    pub(crate) fn login(&self) -> Option<&str> {
+    pub fn login(&self) -> Option<&str> {
         Some(self.0.authority()?.as_str().rsplit_once('@')?.0)
     }
 

@@ -55,7 +55,7 @@ impl Paths {
     }
 
     /// The reservation of a host. It changes with every placement on the host.
-    pub fn reservation(&self, host: &str) -> String {
+    pub(crate) fn reservation(&self, host: &str) -> String {
         format!("{}/{}", self.reservations(), node_of(host))
     }
 
@@ -87,17 +87,17 @@ pub fn node_of(host: &str) -> String {
 
 /// The name of such a node if another process uses the host's own name. (`~` has no other meaning: readers take the
 /// names from the records.)
-pub fn second_node_of(host: &str, process: &str) -> String {
+pub(crate) fn second_node_of(host: &str, process: &str) -> String {
     format!("{}~{process}", escape(host))
 }
 
 /// The host of a node below [`Paths::hosts`] or [`Paths::reservations`]. Not for names from [`second_node_of`].
-pub fn host_of(node: &str) -> String {
+pub(crate) fn host_of(node: &str) -> String {
     unescape(node)
 }
 
 /// The VM of a node below [`Paths::vms`].
-pub fn vm_of(node: &str) -> String {
+pub(crate) fn vm_of(node: &str) -> String {
     unescape(node)
 }
 

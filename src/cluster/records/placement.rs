@@ -3,9 +3,10 @@
 //!
 //! A placement does not decide which host may run the VM. The VM's register does, and the placement follows it.
 
+use lockstep_spec::document::{Document, VERSION};
+use lockstep_spec::{RestartPolicy, Spec};
 use serde::{Deserialize, Serialize};
 
-use super::{Document, VERSION};
 use crate::local_system::process::Process;
 
 /// The hosts of a VM's replicas.
@@ -130,6 +131,16 @@ impl Document for Placement {
 }
 
 impl Placement {
+    /// Whether the guest has ended, and the agents are to boot the next one.
+    pub fn is_to_restart(&self, spec: &Spec) -> bool {
+        let is_wanted = match spec.restart_policy {
+            None => self.crashes > 0,
+            Some(RestartPolicy::AtMost(most)) => self.crashes > 0 && (self.restarts < most || spec.next_boot.is_some()),
+            Some(RestartPolicy::Always) => self.ends_in_a_row() > 0,
+        };
+        is_wanted && self.ended.is_some() && spec.restarts()
+    }
+
     /// The hosts that run or protect the VM, or are to.
     pub fn hosts(&self) -> impl Iterator<Item = &String> {
         [&self.primary, &self.backup, &self.leaving].into_iter().flatten()

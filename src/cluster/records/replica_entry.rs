@@ -8,12 +8,13 @@ use lockstep_hypervisor::host::control::{HostControl, Summary};
 use lockstep_hypervisor::status::Role;
 use lockstep_os::task;
 use lockstep_replication::phase::Phase;
+use lockstep_spec::document::VERSION;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use super::Replica;
 use super::paths::Paths;
 use super::publication::Publication;
-use super::{Replica, VERSION};
 
 /// A replica that is to be listed in the cluster.
 pub struct Entry {

@@ -19,16 +19,16 @@ use tokio::task::spawn_blocking;
 use zookeeper_client as zk;
 
 /// Just below what an arbiter takes in one request.
-pub(crate) const MAX_BYTES: usize = 1_000_000;
+pub const MAX_BYTES: usize = 1_000_000;
 
 /// Pause after a server has failed.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// The newest rows of a table. `None`: they have not been read yet.
-pub(crate) type Followed<K, V> = watch::Receiver<Option<Arc<BTreeMap<K, V>>>>;
+pub type Followed<K, V> = watch::Receiver<Option<Arc<BTreeMap<K, V>>>>;
 
 /// Rows of the type `V`, by keys of the type `K`.
-pub(crate) struct Table<K, V> {
+pub struct Table<K, V> {
     name: &'static str,
     sessions: Arc<Sessions>,
     value: Arc<Value>,
@@ -53,6 +53,7 @@ where
         Ok((number, serde_json::from_slice(&bytes).with_context(|| format!("the record `{}` is damaged", self.name))?))
     }
 
+    /// The rows, with every change that was made before the call.
     pub async fn read(&self) -> anyhow::Result<BTreeMap<K, V>> {
         Ok(self.read_numbered().await?.1)
     }
@@ -139,13 +140,11 @@ where
 }
 
 /// How long each VM's programs may take to end when its host shuts down, in ms. Others get the default.
-pub(crate) fn stop_timeouts(sessions: &Arc<Sessions>) -> Table<String, u64> {
+pub fn stop_timeouts(sessions: &Arc<Sessions>) -> Table<String, u64> {
     Table::open(sessions, "stop-timeouts")
 }
 
 /// Whose directory each of Compose's volumes keeps, by the volume's number.
-pub(crate) fn directories<V: Clone + PartialEq + Serialize + DeserializeOwned>(
-    sessions: &Arc<Sessions>,
-) -> Table<u64, V> {
+pub fn directories<V: Clone + PartialEq + Serialize + DeserializeOwned>(sessions: &Arc<Sessions>) -> Table<u64, V> {
     Table::open(sessions, "directories")
 }

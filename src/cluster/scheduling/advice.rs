@@ -7,6 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use lockstep_hypervisor::status::Role;
 use lockstep_replication::ReleaseOn;
 use lockstep_replication::phase::Phase;
+use lockstep_spec::Spec;
 
 use super::features::is_of_0_6;
 use super::filter::{Fitting, PlacementErrors, Wanted};
@@ -15,7 +16,6 @@ use super::scheduler::{boots_alone, responsible};
 use super::times::{Times, boots, restart_pause_ns};
 use crate::records::Host;
 use crate::records::placement::{Placement, Why};
-use crate::spec::Spec;
 use crate::state::{View, Vm};
 
 fn list<'a>(hosts: impl IntoIterator<Item = &'a String>) -> String {
@@ -24,7 +24,7 @@ fn list<'a>(hosts: impl IntoIterator<Item = &'a String>) -> String {
 }
 
 /// The command that boots a VM which has ended.
-pub(crate) fn boot_command(name: &str, spec: &Spec) -> String {
+pub fn boot_command(name: &str, spec: &Spec) -> String {
     let program = spec.at_next_boot().guest.and_then(|guest| guest.program().ok()).unwrap_or_default();
     let others: String = program.containers.iter().skip(1).map(|other| format!(" {}", other.name)).collect();
     match program.service.as_deref().and_then(|service| service.split_once('/')) {
@@ -44,7 +44,7 @@ fn remedies_for_first_backup(name: &str, spec: &Spec) -> String {
 }
 
 /// Prints the remedies, unless this command has: it may check and await several VMs, each several times.
-pub(crate) fn warn_of_first_backup(name: &str, spec: &Spec, reasons: &PlacementErrors) {
+pub fn warn_of_first_backup(name: &str, spec: &Spec, reasons: &PlacementErrors) {
     static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let remedies = remedies_for_first_backup(name, spec);
     if PRINTED.lock().unwrap_or_else(PoisonError::into_inner).insert(remedies.clone()) {
@@ -53,7 +53,7 @@ pub(crate) fn warn_of_first_backup(name: &str, spec: &Spec, reasons: &PlacementE
 }
 
 /// Why no host can be the first backup for which a new VM waits.
-pub(crate) fn lacks_first_backup(view: &View, name: &str) -> Option<PlacementErrors> {
+pub fn lacks_first_backup(view: &View, name: &str) -> Option<PlacementErrors> {
     let vm = view.vms.get(name).filter(|vm| vm.runner().is_none() && vm.is_to_boot() && !boots_alone(vm))?;
     let (spec, placement) = (&vm.spec.as_ref()?.is, &vm.placement.as_ref()?.is);
     let primary =
@@ -67,7 +67,7 @@ pub fn advice(view: &View, name: &str) -> Option<String> {
 }
 
 /// The same, if `times` knows what the guests need.
-pub(crate) fn advice_with(view: &View, times: &Times, name: &str) -> Option<String> {
+pub fn advice_with(view: &View, times: &Times, name: &str) -> Option<String> {
     let vm = view.vms.get(name)?;
     if vm.register.is_none() && vm.runner().is_some_and(|runner| runner.generation > 0) {
         return Some("its register is lost, so no failover is possible (lockstep register --help)".into());
@@ -82,7 +82,7 @@ pub(crate) fn advice_with(view: &View, times: &Times, name: &str) -> Option<Stri
     if let Some(placement) = placement
         && let Some(end) = &placement.ended
     {
-        if spec.restarts_after(placement) {
+        if placement.is_to_restart(spec) {
             let (kind, ends) = (if placement.has_crashed() { "crash" } else { "end" }, placement.ends_in_a_row());
             let pause_s = restart_pause_ns(ends) / 1_000_000_000;
             return Some(format!("{end}; {kind} {ends} in a row, so it is booted again after {pause_s} s"));
@@ -114,7 +114,7 @@ pub(crate) fn advice_with(view: &View, times: &Times, name: &str) -> Option<Stri
 }
 
 /// Why clients do not reach a VM through some hosts.
-pub(crate) fn unreachable(view: &View, name: &str) -> Option<String> {
+pub fn unreachable(view: &View, name: &str) -> Option<String> {
     let agents = view.hosts.values().filter_map(|host| host.record.as_ref());
     let lacks_lan = |agent: &Host| {
         let vm = view.vms.get(name).filter(|vm| vm.sides.iter().any(|replica| replica.host == agent.name))?;
@@ -225,11 +225,12 @@ fn is_not_running(vm: &Vm, fitting: &Fitting, wanted: &Wanted, anew: &str) -> Op
 
 #[cfg(test)]
 mod tests {
+    use lockstep_arbiter::Claim;
+
     use super::*;
     use crate::records::Replica;
     use crate::records::placement::Out;
     use crate::state::Versioned;
-    use lockstep_arbiter::Claim;
 
     /// The advice for a VM that has run on `a`, the only host that is up.
     fn advice_on(agent: &str, placement: Placement, sides: Vec<Replica>) -> String {

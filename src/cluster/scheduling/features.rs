@@ -9,19 +9,19 @@ use std::collections::BTreeSet;
 
 use lockstep_hypervisor::settings::Table;
 use lockstep_replication::Method;
-pub(crate) use lockstep_transport::features::Feature;
+use lockstep_spec::options::Options;
+use lockstep_spec::program::Container;
+use lockstep_spec::{Card, Guest, Spec};
+pub use lockstep_transport::features::Feature;
 use lockstep_transport::features::{Features, Lack};
 
 use crate::records::Host;
-use crate::spec::options::Options;
-use crate::spec::program::Container;
-use crate::spec::{Card, Guest, Spec};
 use crate::state::View;
 
 const LABEL: &str = "lockstep-features";
 
 /// Whether it is newer than the label, so that an agent without it cannot even read a specification with it.
-pub(crate) fn is_announced(feature: Feature) -> bool {
+pub fn is_announced(feature: Feature) -> bool {
     !released::ALL.has(feature)
 }
 
@@ -31,14 +31,14 @@ fn setting_names() -> BTreeSet<&'static str> {
 }
 
 /// The label of this release's agents.
-pub(crate) fn label() -> (String, String) {
+pub fn label() -> (String, String) {
     let mut all = Vec::from_iter(setting_names().into_iter().map(Feature::of_setting));
     all.extend(Feature::OF_AGENTS);
     (LABEL.into(), Features::from_iter(all.into_iter().filter(|feature| is_announced(*feature))).to_string())
 }
 
 /// What an agent needs to boot this VM.
-pub(crate) fn needed_by(spec: &Spec) -> anyhow::Result<Vec<Feature>> {
+pub fn needed_by(spec: &Spec) -> anyhow::Result<Vec<Feature>> {
     let options = spec.guest.as_ref().map(Guest::parsed_options).transpose()?.unwrap_or_default();
     let others = [
         (Feature::NETWORKS, spec.net.as_ref().and_then(Card::membership).is_some()),
@@ -50,18 +50,18 @@ pub(crate) fn needed_by(spec: &Spec) -> anyhow::Result<Vec<Feature>> {
 }
 
 /// Fails unless this agent has all `needed` features.
-pub(crate) fn check(agent: &Host, needed: &[Feature]) -> Result<(), Lack> {
+pub fn check(agent: &Host, needed: &[Feature]) -> Result<(), Lack> {
     let announced = agent.labels.get(LABEL).map(|names| Features::parse(names)).unwrap_or_default();
     released::features(agent).and(announced).check(needed, "agent", &agent.name)
 }
 
 /// The same for all agents that run.
-pub(crate) fn check_all(view: &View, needed: &[Feature]) -> Result<(), Lack> {
+pub fn check_all(view: &View, needed: &[Feature]) -> Result<(), Lack> {
     view.hosts.values().filter_map(|host| host.record.as_ref()).try_for_each(|agent| check(agent, needed))
 }
 
 /// Whether all agents that run boot a VM again although no host can be its backup. Those up to release 0.6 wait for one.
-pub(crate) fn all_reboot_alone(view: &View) -> bool {
+pub fn all_reboot_alone(view: &View) -> bool {
     check_all(view, &[Feature::REBOOT_ALONE]).is_ok()
 }
 

@@ -7,6 +7,7 @@ use std::fmt;
 use lockstep_machine::machine::Backend;
 use lockstep_machine::stock::{self, StockError};
 use lockstep_replication::cpus_match;
+use lockstep_spec::{Card, GATEWAY_LABEL, Guest, LinkKind, Spec};
 
 use super::features::{self, Feature};
 pub use super::processors::{BACKEND_LABEL, shared_cpu};
@@ -15,7 +16,6 @@ use super::times::Times;
 use super::{lan, sick_disk, slow_hosts};
 use crate::records::Host;
 use crate::records::placement::Why;
-use crate::spec::{Card, GATEWAY_LABEL, Guest, LinkKind, Spec};
 use crate::state::{View, Vm};
 
 /// Why a host cannot run a replica of a VM.

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use lockstep_hypervisor::net::lan::{ALTERNATIVES, Interface};
+use lockstep_spec::Spec;
+use lockstep_spec::address::Address;
 
 use crate::records::Host;
-use crate::spec::Spec;
-use crate::spec::address::Address;
 use crate::state::{View, Vm};
 
 /// A host's link to a VM's LAN.
@@ -67,19 +67,19 @@ fn label(Address { ip, parent, .. }: &Address) -> String {
 }
 
 /// The addresses that these VMs have, or get at their next boots, by their labels.
-pub(crate) fn wanted<'a>(vms: impl Iterator<Item = &'a Vm>) -> BTreeMap<String, Address> {
+pub fn wanted<'a>(vms: impl Iterator<Item = &'a Vm>) -> BTreeMap<String, Address> {
     let specs = vms.filter_map(|vm| Some(&vm.spec.as_ref()?.is));
     let all = specs.flat_map(|spec| [on_lan(spec), spec.next_boot.as_ref().and_then(|_| on_lan(&spec.at_next_boot()))]);
     all.flatten().map(|address| (label(&address), address)).collect()
 }
 
 /// Whether a host has a link to the VM's LAN, if that is known.
-pub(crate) fn has_link(agent: &Host, spec: &Spec) -> Option<bool> {
+pub fn has_link(agent: &Host, spec: &Spec) -> Option<bool> {
     LanLink::of(agent, spec).map(|link| !matches!(link, LanLink::Missing(_)))
 }
 
 /// Fails unless this host is on the VM's LAN, together with the `other` host of its pair.
-pub(crate) fn check(agent: &Host, other: Option<&Host>, spec: &Spec) -> Result<(), String> {
+pub fn check(agent: &Host, other: Option<&Host>, spec: &Spec) -> Result<(), String> {
     let own = match LanLink::of(agent, spec) {
         Some(LanLink::Subnet(address, prefix)) => (address, prefix),
         Some(LanLink::Missing(why)) => return Err(why),
@@ -98,7 +98,7 @@ pub(crate) fn check(agent: &Host, other: Option<&Host>, spec: &Spec) -> Result<(
 }
 
 /// Why the hosts that run now could never boot this VM with its address.
-pub(crate) fn obstacle(view: &View, spec: &Spec) -> Option<String> {
+pub fn obstacle(view: &View, spec: &Spec) -> Option<String> {
     on_lan(spec)?;
     let agents = Vec::from_iter(view.hosts.values().filter_map(|host| host.record.as_ref()));
     let partners = |first| agents.iter().filter(|agent| check(agent, Some(first), spec).is_ok()).count();
@@ -112,8 +112,9 @@ pub(crate) fn obstacle(view: &View, spec: &Spec) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use lockstep_spec::Guest;
+
     use super::*;
-    use crate::spec::Guest;
 
     #[test]
     fn the_labels_of_release_0_6_are_read_and_written_unchanged() {

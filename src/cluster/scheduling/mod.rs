@@ -13,12 +13,12 @@
 //! | [`advice`] | tells the operator why a VM does not run as specified, by the same rules |
 
 pub mod advice;
-pub(crate) mod features;
+pub mod features;
 pub mod filter;
-pub(crate) mod lan;
-pub(crate) mod processors;
+pub mod lan;
+pub mod processors;
 mod room;
 pub mod scheduler;
-pub(crate) mod sick_disk;
-pub(crate) mod slow_hosts;
+pub mod sick_disk;
+pub mod slow_hosts;
 pub mod times;

@@ -3,27 +3,27 @@
 use lockstep_machine::machine::Backend;
 use lockstep_machine::machine::cpu::Cpu;
 use lockstep_replication::{ReleaseOn, cpus_match};
+use lockstep_spec::{Guest, Spec};
 
 use super::features::{self, Feature};
 use crate::records::Host;
-use crate::spec::{Guest, Spec};
 use crate::state::View;
 
 /// The label of a host that cannot run a stock kernel.
 pub(super) const NO_STOCK_KERNELS: &str = "no-stock-kernels";
 /// The label with a host's back end.
-#[doc(hidden)]
 pub const BACKEND_LABEL: &str = "lockstep-backend";
 
 /// What decides how a host executes a guest.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Kind {
+pub struct Kind {
     cpu: String,
     backend: String,
     is_software: bool,
 }
 
 impl Kind {
+    /// What this agent has announced.
     pub fn of(agent: &Host) -> Self {
         let is_software = agent.labels.contains_key(NO_STOCK_KERNELS);
         Kind { cpu: agent.cpu.clone(), backend: backend(agent).into(), is_software }
@@ -41,7 +41,7 @@ pub(super) fn backend(agent: &Host) -> &str {
 }
 
 /// Gives a host the labels of the back end `process`.
-pub(crate) fn label_as_process(host: &mut Host) {
+pub fn label_as_process(host: &mut Host) {
     host.labels.extend([BACKEND_LABEL, NO_STOCK_KERNELS].map(|label| (label.into(), Backend::Process.name().into())));
 }
 
@@ -90,7 +90,7 @@ fn chosen_backup<'a>(view: &'a View, vm: &str) -> Option<&'a Host> {
 }
 
 /// [`shared_cpu`], but never more than the chosen backup has.
-pub(crate) fn boot_cpu(view: &View, vm: &str, spec: &Spec, first: &Host) -> Option<Cpu> {
+pub fn boot_cpu(view: &View, vm: &str, spec: &Spec, first: &Host) -> Option<Cpu> {
     Some(
         shared_cpu(view, spec, first)?
             .shared_with(chosen_backup(view, vm).and_then(instruction_sets).unwrap_or(Cpu::HIGHEST)),
@@ -98,20 +98,20 @@ pub(crate) fn boot_cpu(view: &View, vm: &str, spec: &Spec, first: &Host) -> Opti
 }
 
 /// Whether the backup that was chosen for a VM can follow `first` only with `--any-cpu`.
-pub(crate) fn needs_any_cpu(view: &View, vm: &str, spec: &Spec, first: &Host) -> bool {
+pub fn needs_any_cpu(view: &View, vm: &str, spec: &Spec, first: &Host) -> bool {
     let is_trusted =
         |it: &Host| Kind::of(first).matches(it) || spec.allow_other_cpu && cpus_match(&first.cpu, &it.cpu, true);
     chosen_backup(view, vm).is_some_and(|backup| can_mix(spec, [first, backup]) && !is_trusted(backup))
 }
 
 /// Whether `--any-cpu` keeps no host from running a VM that boots on `first`.
-pub(crate) fn all_know_any_cpu(view: &View, spec: &Spec, first: &Host) -> bool {
+pub fn all_know_any_cpu(view: &View, spec: &Spec, first: &Host) -> bool {
     !spec.guest.as_ref().is_some_and(Guest::is_stock)
         && labelled(view, spec).filter(|agent| is_related(spec, first, agent)).all(has_any_cpu)
 }
 
 /// Whether a VM's possible hosts differ from this one.
-pub(crate) fn are_mixed(view: &View, spec: &Spec, host: &Host) -> bool {
+pub fn are_mixed(view: &View, spec: &Spec, host: &Host) -> bool {
     !labelled(view, spec).all(|agent| Kind::of(host).matches(agent))
 }
 
@@ -119,11 +119,11 @@ pub(crate) fn are_mixed(view: &View, spec: &Spec, host: &Host) -> bool {
 mod tests {
     use lockstep_arbiter::Claim;
     use lockstep_hypervisor::status::details::PairStatus;
+    use lockstep_spec::Log;
 
     use super::*;
     use crate::scheduling::filter::{Fitting, Wanted};
     use crate::scheduling::times::Times;
-    use crate::spec::Log;
     use crate::state::{HostView, Vm};
 
     /// The first letter of a name is the vendor, and `old` has release 0.5. Later hosts have more memory.

@@ -6,12 +6,13 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
+use lockstep_spec::Spec;
+
 use super::features::is_before_0_8;
 use super::filter::{Fitting, Wanted, on_host};
 use super::sick_disk::Sickness;
 use super::times::Times;
 use crate::records::placement::{Placement, Why};
-use crate::spec::Spec;
 use crate::state::{View, Vm};
 
 /// The claims in a view.
@@ -35,7 +36,7 @@ fn awaited_spec(vm: &Vm) -> Option<Spec> {
     let (spec, placement) = (&vm.spec.as_ref()?.is, &vm.placement.as_ref()?.is);
     let held = Some(vm.last_winner().filter(|_| vm.runner().is_none())?.generation);
     match (&placement.ended, &placement.primary) {
-        (Some(_), _) => spec.restarts_after(placement).then(|| spec.at_next_boot()),
+        (Some(_), _) => placement.is_to_restart(spec).then(|| spec.at_next_boot()),
         (None, None) if placement.restore == held => Some(spec.clone()),
         (None, None) => (placement.boot == held).then(|| spec.at_next_boot()),
         (None, Some(_)) => None,

@@ -23,6 +23,7 @@ use std::collections::BTreeSet;
 use lockstep_hypervisor::status::Role;
 use lockstep_replication::ReleaseOn;
 use lockstep_replication::phase::Phase;
+use lockstep_spec::Spec;
 
 use super::filter::{Fitting, Wanted};
 use super::room::Room;
@@ -30,7 +31,6 @@ use super::slow_hosts::{self, Remedy};
 use super::times::{Times, boots, is_somewhere};
 use crate::records::placement::{Out, Placement, Why};
 use crate::records::{GuestEnd, Host, Replica};
-use crate::spec::Spec;
 use crate::state::{View, Vm};
 
 /// The most placements of one decision. Each costs a pass over all VMs and a write, for which the agent's other work waits.
@@ -78,7 +78,6 @@ pub fn responsible<'a>(view: &'a View, vm: &Vm) -> Option<&'a str> {
 }
 
 /// Whether a VM's guest starts without a backup. Only a new VM waits for one that no host can be: nobody depends on it yet.
-#[doc(hidden)]
 pub fn boots_alone(vm: &Vm) -> bool {
     let Some((spec, placement)) = vm.spec.as_ref().zip(vm.placement.as_ref()) else { return false };
     spec.is.backups == 0 || (placement.is.boot > Some(placement.is.created_after) && placement.is.backup.is_none())
@@ -91,7 +90,7 @@ pub fn decide(view: &View, me: &str, times: &Times) -> Vec<Act> {
 }
 
 /// The same. Only a simulator's injected bug does without `keeps_room`.
-pub(crate) fn decide_with(view: &View, me: &str, times: &Times, keeps_room: bool) -> Vec<Act> {
+pub fn decide_with(view: &View, me: &str, times: &Times, keeps_room: bool) -> Vec<Act> {
     let room_in = |view: &View| if keeps_room { Room::of(view, times) } else { Room::default() };
     // A copy, so that the choice for each VM takes the new placements of earlier ones into account.
     let mut planned = Cow::Borrowed(view);
@@ -470,7 +469,7 @@ impl<'a> Case<'a> {
     /// Boots a guest that has ended again, if its owner wants that.
     fn it_has_ended(&mut self, held: u64) {
         // A backup may still win a generation, to send the guest's last outputs.
-        if !self.spec.restarts_after(&self.before) || is_somewhere(self.vm) {
+        if !self.before.is_to_restart(self.spec) || is_somewhere(self.vm) {
             return;
         }
         if self.spec.next_boot.is_some() || self.fitting.times.may_restart(self.name, &self.before) {

@@ -7,10 +7,12 @@ pub(super) const LABEL: &str = "sick-disk";
 
 /// What is wrong with a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[doc(hidden)]
 pub enum Sickness {
+    /// The disk has no room.
     Full,
+    /// A write does not return.
     Hung,
+    /// Writes fail.
     Failing,
 }
 

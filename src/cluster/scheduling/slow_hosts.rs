@@ -11,7 +11,7 @@ use crate::records::Host;
 const LABEL: &str = "slow-hosts";
 
 /// The hosts that the storage nodes find slow for the one with the addresses `own`. A slow disk delays no replica.
-pub(crate) fn addresses(catalogue: &Catalogue, own: &[String]) -> Vec<String> {
+pub fn addresses(catalogue: &Catalogue, own: &[String]) -> Vec<String> {
     let ip = |node| Some(catalogue.nodes.get(&node)?.address.parse::<SocketAddr>().ok()?.ip().to_string());
     let slow = |culprit| match culprit {
         Culprit::Node(node, symptom) => ip(node).filter(|_| symptom.delays_messages()),
@@ -23,7 +23,8 @@ pub(crate) fn addresses(catalogue: &Catalogue, own: &[String]) -> Vec<String> {
     catalogue.opinions.culprits().into_iter().filter_map(slow).collect()
 }
 
-pub(crate) fn label(addresses: &[String]) -> Option<(String, String)> {
+/// The label by which an agent reports that the storage nodes at these addresses are slow.
+pub fn label(addresses: &[String]) -> Option<(String, String)> {
     (!addresses.is_empty()).then(|| (LABEL.into(), addresses.join("+")))
 }
 
@@ -54,6 +55,7 @@ pub(super) fn remedy(primary: &Host, backup: &Host) -> Option<Remedy> {
 mod tests {
     use lockstep_hypervisor::status::Role;
     use lockstep_replication::phase::Phase;
+    use lockstep_spec::Spec;
     use lockstep_store::catalogue::NodeRecord;
     use lockstep_store::chain::slowness::{Opinion, Symptom};
 
@@ -62,7 +64,6 @@ mod tests {
     use crate::records::placement::Placement;
     use crate::scheduling::scheduler::{Act, decide};
     use crate::scheduling::times::Times;
-    use crate::spec::Spec;
     use crate::state::{HostView, Versioned, View, Vm};
 
     /// What becomes of a VM on the hosts 1 and 2, of three, if the first node of each pair blames the second.

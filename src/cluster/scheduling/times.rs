@@ -15,7 +15,7 @@ use crate::records::{Host, Replica};
 use crate::state::{Condition, View, Vm};
 
 /// Time limit for a chosen host to begin a transfer (or, if the guest is to boot, for its replica to be ready).
-pub const PATIENCE_NS: u64 = 3_000_000_000;
+pub(crate) const PATIENCE_NS: u64 = 3_000_000_000;
 
 /// What each MiB of a stock kernel and its initrd adds to that. The primary that boots them reads them first, perhaps
 /// from a slow disk.
@@ -26,32 +26,32 @@ const IMAGE_PATIENCE_PER_MIB_NS: u64 = 20_000_000;
 const LARGE_IMAGE_MIB: u64 = 256;
 
 /// How many transfers to a host may fail.
-pub const MAX_FAILED_TRANSFERS: u32 = 3;
+pub(crate) const MAX_FAILED_TRANSFERS: u32 = 3;
 
 /// How long a host must have no agent before it counts as gone. An agent that has only lost its session is back
 /// earlier.
-pub const GONE_NS: u64 = 200_000_000;
+pub(crate) const GONE_NS: u64 = 200_000_000;
 
 /// How long a host is excluded after a failure. The time doubles with each further failure in a row, up to
 /// [`RETRY_DOUBLINGS`] times.
-pub const RETRY_NS: u64 = 3_000_000_000;
+pub(crate) const RETRY_NS: u64 = 3_000_000_000;
 
 /// The most doublings of [`RETRY_NS`].
-pub const RETRY_DOUBLINGS: u32 = 4;
+pub(crate) const RETRY_DOUBLINGS: u32 = 4;
 
 /// How long no host must have a VM before it is restored from its log, in addition to the time after which a backup
 /// suspects its primary. A backup that takes over is done earlier.
-pub const LOST_NS: u64 = 3_000_000_000;
+pub(crate) const LOST_NS: u64 = 3_000_000_000;
 
 /// How long a host's uplink must be down before a guest is moved away.
-pub const CUT_OFF_NS: u64 = 300_000_000;
+pub(crate) const CUT_OFF_NS: u64 = 300_000_000;
 
 /// How long a host's disk must be reported as broken, and another one's as sound, before a guest moves between them.
 /// Agents probe at different times, so a shorter time would move guests between hosts whose shared storage pauses.
 const DISK_NS: u64 = 3_000_000_000;
 
 /// How long a replica may take to leave before the agent checks whether to kill it.
-pub const LEAVING_NS: u64 = 3_000_000_000;
+pub(crate) const LEAVING_NS: u64 = 3_000_000_000;
 
 /// Pause before a silent replica is asked again what its guest needs. It may only be starved, but a hung one must not delay
 /// every decision.
@@ -59,13 +59,13 @@ const ASK_AGAIN_NS: u64 = 10_000_000_000;
 
 /// How long after a crash a guest is booted again. The time doubles with each further crash in a row, up to
 /// [`RESTART_DOUBLINGS`] times.
-pub const RESTART_NS: u64 = 1_000_000_000;
+pub(crate) const RESTART_NS: u64 = 1_000_000_000;
 
 /// The most doublings of [`RESTART_NS`].
-pub const RESTART_DOUBLINGS: u32 = 6;
+pub(crate) const RESTART_DOUBLINGS: u32 = 6;
 
 /// How long a guest must run before its next crash counts as the first one.
-pub const STABLE_NS: u64 = 60_000_000_000;
+pub(crate) const STABLE_NS: u64 = 60_000_000_000;
 
 /// The pause before a guest is booted again after this number of crashes in a row.
 pub fn restart_pause_ns(crashes: u32) -> u64 {
@@ -146,7 +146,7 @@ pub fn is_somewhere(vm: &Vm) -> bool {
 }
 
 /// Whether the host whose replica a VM awaits says that the start of it is queued or under way.
-pub(crate) fn is_starting(view: &View, name: &str) -> bool {
+pub fn is_starting(view: &View, name: &str) -> bool {
     let Some((vm, placement)) = view.vms.get(name).and_then(|vm| Some((vm, &vm.placement.as_ref()?.is))) else {
         return false;
     };
@@ -282,7 +282,7 @@ impl Times {
 
     /// Takes a time in which this host was starved out of the timeouts that blame a host or a replica. Those may only have
     /// waited for a processor, or for an answer of this host.
-    pub(crate) fn discount(&mut self, starved_ns: u64, view: &View) {
+    pub fn discount(&mut self, starved_ns: u64, view: &View) {
         if starved_ns == 0 {
             return;
         }
@@ -300,12 +300,12 @@ impl Times {
     }
 
     /// No times, but these answers of the replicas.
-    pub(crate) fn with_needs(needs: BTreeMap<String, PairStatus>) -> Self {
+    pub fn with_needs(needs: BTreeMap<String, PairStatus>) -> Self {
         Times { needs, ..Times::default() }
     }
 
     /// True once in each generation, and then after each [`ASK_AGAIN_NS`] until the replica has answered.
-    pub(crate) fn begins_to_ask(&mut self, vm: &str, runner: &Replica) -> bool {
+    pub fn begins_to_ask(&mut self, vm: &str, runner: &Replica) -> bool {
         let is_due = |(_, at_ns): &(u64, u64)| !self.needs.contains_key(vm) && self.long(Some(at_ns), ASK_AGAIN_NS);
         let begins = self.asked.get(vm).is_none_or(is_due);
         if begins {
@@ -314,7 +314,8 @@ impl Times {
         begins
     }
 
-    pub(crate) fn note_needs(&mut self, needs: BTreeMap<String, PairStatus>) {
+    /// Remembers what the replicas report of their pairs, by VM.
+    pub fn note_needs(&mut self, needs: BTreeMap<String, PairStatus>) {
         self.needs.extend(needs);
     }
 
@@ -322,7 +323,8 @@ impl Times {
         self.needs.get(vm)
     }
 
-    pub(crate) fn last_runner(&self, vm: &str) -> Option<&Kind> {
+    /// The kind of host on which a VM has run last.
+    pub fn last_runner(&self, vm: &str) -> Option<&Kind> {
         self.runners.get(vm)
     }
 
@@ -331,7 +333,7 @@ impl Times {
     }
 
     /// Whether a VM's placement has made no progress within its time limit.
-    pub fn is_late(&self, vm: &str) -> bool {
+    pub(crate) fn is_late(&self, vm: &str) -> bool {
         self.placed.get(vm).is_some_and(|placed| {
             placed.failed_transfers >= MAX_FAILED_TRANSFERS
                 || (placed.stage != Stage::Settled && self.long(Some(&placed.since_ns), placed.patience_ns))
@@ -349,12 +351,12 @@ impl Times {
     }
 
     /// Whether a VM's guest has run for so long that earlier crashes no longer count.
-    pub fn is_stable(&self, vm: &str, placement: &Placement) -> bool {
+    pub(crate) fn is_stable(&self, vm: &str, placement: &Placement) -> bool {
         self.long(self.running.get(&(vm.to_owned(), placement.boot)), STABLE_NS)
     }
 
     /// Whether the pause after a crash or a loss is over. There is none after the first loss.
-    pub fn may_restart(&self, vm: &str, placement: &Placement) -> bool {
+    pub(crate) fn may_restart(&self, vm: &str, placement: &Placement) -> bool {
         let since = match placement.ended {
             Some(_) => self.ended.get(&(vm.to_owned(), placement.boot)),
             None => self.lost.get(vm),
@@ -374,7 +376,7 @@ impl Times {
     }
 
     /// Whether a host that was excluded after a failure may be tried again.
-    pub fn may_try_again(&self, vm: &str, out: &Out) -> bool {
+    pub(crate) fn may_try_again(&self, vm: &str, out: &Out) -> bool {
         let (times, since) = match self.out.get(&(vm.to_owned(), out.host.clone())) {
             Some((times, since)) if *times == out.times => (*times, since),
             _ => return false,
@@ -400,9 +402,9 @@ fn kept<K: Ord>(before: &BTreeMap<K, u64>, now: Vec<K>, now_ns: u64) -> BTreeMap
 #[cfg(test)]
 mod tests {
     use lockstep_image::roots::RootId;
+    use lockstep_spec::{Guest, Image, Spec};
 
     use super::*;
-    use crate::spec::{Guest, Image, Spec};
     use crate::state::Versioned;
 
     #[test]

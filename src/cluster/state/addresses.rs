@@ -5,12 +5,12 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use lockstep_hypervisor::output::print;
+use lockstep_spec::address::OpenPorts;
+use lockstep_spec::options::Options;
 use tokio::time::{sleep, timeout};
 
 use super::replica_status::REPLICA_PATIENCE;
 use super::{View, Vm};
-use crate::spec::address::OpenPorts;
-use crate::spec::options::Options;
 
 /// How long a command waits for a lease.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -24,7 +24,7 @@ async fn of(vm: &Vm, timeout: Duration) -> Option<Ipv4Addr> {
 }
 
 /// Those that are known, by VM.
-pub(crate) async fn ask(view: &View, timeout: Duration) -> BTreeMap<String, Ipv4Addr> {
+pub async fn ask(view: &View, timeout: Duration) -> BTreeMap<String, Ipv4Addr> {
     let questions = view.vms.iter().map(async |(name, vm)| Some((name.clone(), of(vm, timeout).await?)));
     futures_util::future::join_all(Vec::from_iter(questions)).await.into_iter().flatten().collect()
 }
@@ -41,7 +41,7 @@ fn open_ports(Options { program, vm, .. }: &Options) -> String {
 }
 
 /// Tells the user the address of a VM that runs, and what is open there.
-pub(crate) async fn announce(name: &str, vm: &Vm) -> std::io::Result<()> {
+pub async fn announce(name: &str, vm: &Vm) -> std::io::Result<()> {
     let options = vm.runner().and(vm.spec.as_ref()).and_then(|spec| spec.is.guest.as_ref()?.parsed_options().ok());
     let Some(options) = options else { return Ok(()) };
     let Some(address) = &options.vm.address else { return Ok(()) };

@@ -33,7 +33,7 @@ pub async fn follow(name: &str, uri: &ArbiterUri) -> anyhow::Result<Consoles> {
 }
 
 /// Finds it only at the arbiter.
-pub(crate) async fn follow_registered(name: &str, uri: &ArbiterUri) -> anyhow::Result<Consoles> {
+pub async fn follow_registered(name: &str, uri: &ArbiterUri) -> anyhow::Result<Consoles> {
     if let ArbiterUri::ZooKeeper(_) = uri {
         let sessions = reader::open(uri)?;
         let view = look_through(&sessions).await?;

@@ -1,9 +1,8 @@
 //! Why a request to the ensemble has failed.
 
 use lockstep_arbiter::ArbiterError;
+use lockstep_spec::document::RecordError;
 use zookeeper_client as zk;
-
-use crate::records::RecordError;
 
 /// Whether an error is about one server or session, so that another one may answer.
 pub fn is_transient(error: &zk::Error) -> bool {

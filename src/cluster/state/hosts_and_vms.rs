@@ -8,14 +8,15 @@ use lockstep_arbiter::removed::RemovedVms;
 use lockstep_arbiter::zookeeper::{Session, Sessions};
 use lockstep_hypervisor::status::{Role, VolumeStatus};
 use lockstep_replication::phase::Phase;
+use lockstep_spec::Spec;
+use lockstep_spec::document::Document;
 use serde::Serialize;
 
 use super::error::ClusterError;
 use super::raw_nodes::Tree;
 use crate::records::paths::{Paths, host_of, node_of, vm_of};
 use crate::records::placement::Placement;
-use crate::records::{Document, Host, Replica};
-use crate::spec::Spec;
+use crate::records::{Host, Replica};
 
 /// The hosts and VMs of a cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -101,29 +102,29 @@ impl std::fmt::Display for Condition {
 
 impl Vm {
     /// Whether the agents have recorded the end of its guest.
-    pub(crate) fn has_ended(&self) -> bool {
+    pub fn has_ended(&self) -> bool {
         self.placement.as_ref().is_some_and(|placement| placement.is.ended.is_some())
     }
 
     /// The same, and they are not to boot it again.
-    pub(crate) fn stays_down(&self) -> bool {
+    pub fn stays_down(&self) -> bool {
         let both = self.spec.as_ref().zip(self.placement.as_ref());
-        self.has_ended() && both.is_some_and(|(spec, placement)| !spec.is.restarts_after(&placement.is))
+        self.has_ended() && both.is_some_and(|(spec, placement)| !placement.is.is_to_restart(&spec.is))
     }
 
     /// Whether the agents are about to boot it.
-    pub(crate) fn is_to_boot(&self) -> bool {
+    pub fn is_to_boot(&self) -> bool {
         let Some(spec) = &self.spec else { return false };
         self.placement.as_ref().map(|placement| &placement.is).map_or(self.generation() == 0, |it| {
             // A primary uses the permission up before its guest starts.
             let waits =
                 self.sides.iter().any(|it| matches!(it.state, Phase::Waiting | Phase::Claiming | Phase::Preparing));
-            spec.is.restarts_after(it) || (it.ended.is_none() && (waits || it.boot == Some(self.generation())))
+            it.is_to_restart(&spec.is) || (it.ended.is_none() && (waits || it.boot == Some(self.generation())))
         })
     }
 
     /// Whether it was lost with all its replicas, and has neither a log nor a restart policy to bring it back.
-    pub(crate) fn is_lost_for_good(&self) -> bool {
+    pub fn is_lost_for_good(&self) -> bool {
         let Some((spec, placement)) = self.spec.as_ref().zip(self.placement.as_ref()) else { return false };
         let is_lost = placement.is.lost == Some(self.generation()) && placement.is.boot != placement.is.lost;
         is_lost && self.sides.is_empty() && !self.has_ended() && spec.is.log.is_none() && !spec.is.restarts()
@@ -166,7 +167,7 @@ impl Vm {
 
     /// Whether it has its backup, but its disk lacks copies. The agents have nothing to do then, so this is no
     /// [`Condition`]. People are told instead of "protected".
-    pub fn is_degraded(&self) -> bool {
+    pub(crate) fn is_degraded(&self) -> bool {
         self.condition() == Condition::Protected && self.degraded_volume().is_some()
     }
 
@@ -195,12 +196,12 @@ fn runs(replica: &Replica) -> bool {
 
 impl View {
     /// The record of a host's agent, if that runs.
-    pub(crate) fn agent(&self, host: &str) -> Option<&Host> {
+    pub fn agent(&self, host: &str) -> Option<&Host> {
         self.hosts.get(host)?.record.as_ref()
     }
 
     /// The records of all agents that run.
-    pub(crate) fn agents(&self) -> impl Iterator<Item = &Host> {
+    pub fn agents(&self) -> impl Iterator<Item = &Host> {
         self.hosts.values().filter_map(|host| host.record.as_ref())
     }
 

@@ -16,7 +16,7 @@ const PATIENCE: Duration = Duration::from_millis(1500);
 
 /// The identities of the new copies, by storage node and the number of the log.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct NewCopies(pub BTreeMap<(NodeId, u64), machine_log::NodeId>);
+pub struct NewCopies(pub BTreeMap<(NodeId, u64), machine_log::NodeId>);
 
 impl NewCopies {
     /// Asks all nodes, if there is a log.

@@ -15,17 +15,17 @@
 //! | [`consoles`] | finds a VM's console ports by its name, also after it has moved |
 //! | [`recovery`] | the state of a new cluster that one host makes of an old one |
 
-pub(crate) mod addresses;
+pub mod addresses;
 pub mod consoles;
 mod error;
 mod hosts_and_vms;
-pub(crate) mod log_copies;
+pub mod log_copies;
 pub mod raw_nodes;
 pub mod reader;
 pub mod recovery;
 pub mod removals;
 pub mod replica_status;
-pub(crate) mod safe_mode;
+pub mod safe_mode;
 pub mod watcher;
 pub mod writer;
 

@@ -62,7 +62,7 @@ impl Tree {
     }
 
     /// Reads some nodes again.
-    pub async fn reread(
+    pub(crate) async fn reread(
         &mut self,
         sessions: &Sessions,
         session: &Session,

@@ -8,16 +8,16 @@ use std::fmt;
 
 use lockstep_arbiter::Claim;
 use lockstep_arbiter::register::to_text;
+use lockstep_spec::Spec;
+use lockstep_spec::document::Document;
 use lockstep_store::catalogue::{Catalogue, VolumeRecord};
 use lockstep_store::chain::config::{Config, Member, NodeId};
 use lockstep_store::chain::lineage::Choice;
 use lockstep_store::chain::storage::{BLOCK_BYTES, Contents, Version};
 
 use super::{View, Vm};
-use crate::records::Document;
 use crate::records::paths::Paths;
 use crate::records::placement::Placement;
-use crate::spec::Spec;
 
 /// A VM's generation grows by so much, to pass those that the lost hosts may have won unnoticed.
 const GENERATION_LEAP: u64 = 1000;
@@ -27,7 +27,6 @@ pub type Disk = BTreeMap<u64, (Contents, u64)>;
 
 /// What a recovery does with a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum VolumeOutcome {
     /// It continues from the host's copy.
     Served,
@@ -39,7 +38,6 @@ pub enum VolumeOutcome {
 
 /// What a recovery does with a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum VmOutcome {
     /// It boots anew.
     Boots,
@@ -170,7 +168,7 @@ pub fn recover_vms(
 fn outcome_of(vm: &Vm, volumes: &BTreeMap<String, VolumeOutcome>) -> VmOutcome {
     let Some(spec) = vm.spec.as_ref().map(|spec| &spec.is) else { return VmOutcome::BootedByHand };
     let placement = vm.placement.as_ref().map(|placement| &placement.is);
-    if placement.is_some_and(|placement| placement.ended.is_some() && !spec.restarts_after(placement)) {
+    if placement.is_some_and(|placement| placement.ended.is_some() && !placement.is_to_restart(spec)) {
         return VmOutcome::Ended;
     }
     let next = spec.at_next_boot();
@@ -186,10 +184,10 @@ fn outcome_of(vm: &Vm, volumes: &BTreeMap<String, VolumeOutcome>) -> VmOutcome {
 
 #[cfg(test)]
 mod tests {
+    use lockstep_spec::Guest;
     use lockstep_store::catalogue::Owner;
 
     use super::*;
-    use crate::spec::Guest;
     use crate::state::Versioned;
     use crate::state::raw_nodes::{Node, Tree};
 

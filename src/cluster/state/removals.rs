@@ -41,7 +41,7 @@ impl View {
     }
 
     /// A generation above all of the last VM of this name, if that is known to have been removed.
-    pub(crate) fn floor_of(&self, name: &str) -> Option<u64> {
+    pub fn floor_of(&self, name: &str) -> Option<u64> {
         self.removed_vms()?.floor_of(name)
     }
 
@@ -51,7 +51,7 @@ impl View {
     }
 
     /// Whether nothing but waiting backups has this name.
-    pub(crate) fn is_unused(&self, name: &str) -> bool {
+    pub fn is_unused(&self, name: &str) -> bool {
         let is_unused = |vm: &Vm| vm.spec.is_none() && vm.register.is_none() && vm.generation() == 0;
         self.vms.get(name).is_none_or(is_unused) && !has_unreadable_node(&self.unreadable, name)
     }

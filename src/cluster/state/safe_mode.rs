@@ -12,7 +12,7 @@ use super::replica_status::REPLICA_PATIENCE;
 static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 /// The cause and the remedy. A replica of release 0.4 names no cause.
-pub(crate) fn explain(vm: &str, cause: Option<&SafeModeCause>) -> (String, String) {
+pub fn explain(vm: &str, cause: Option<&SafeModeCause>) -> (String, String) {
     match cause {
         Some(SafeModeCause { has_diverged: true, suspect }) => (
             format!("a backup has diverged{}", suspect.as_ref().map(|it| format!(" ({it})")).unwrap_or_default()),
@@ -31,7 +31,7 @@ pub(crate) fn explain(vm: &str, cause: Option<&SafeModeCause>) -> (String, Strin
 }
 
 /// Warns once if a VM runs in safe mode.
-pub(crate) async fn warn(name: &str, vm: &Vm) {
+pub async fn warn(name: &str, vm: &Vm) {
     let warned = || WARNED.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(runner) = vm.runner().filter(|_| !warned().contains(name))
         && let Ok((status, details)) = runner.port().details(REPLICA_PATIENCE).await

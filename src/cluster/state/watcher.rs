@@ -101,12 +101,12 @@ impl Following {
 
     /// The same for a replica that must find its neighbours. Specifications and placements are current, and so is which
     /// replicas and agents there are, at which addresses. Their states and the registers are not.
-    pub(crate) fn members(sessions: Arc<Sessions>) -> Self {
+    pub fn members(sessions: Arc<Sessions>) -> Self {
         Self::with(sessions, Policy::MEMBERS)
     }
 
     /// The same for a daemon beside an arbiter, which can afford to notice seconds late that this hangs.
-    pub(crate) fn relaxed(sessions: Arc<Sessions>) -> Self {
+    pub fn relaxed(sessions: Arc<Sessions>) -> Self {
         Self::with(sessions, Policy { pace: Pace::Relaxed, ..Policy::EVERYTHING })
     }
 

@@ -13,6 +13,8 @@ use lockstep_arbiter::ensemble::{ELECTION, PATIENCE, Server};
 use lockstep_arbiter::register::{from_text, to_text};
 use lockstep_arbiter::removed::RemovedVms;
 use lockstep_arbiter::zookeeper::{Session, Sessions};
+use lockstep_spec::Spec;
+use lockstep_spec::document::{Document, RecordError};
 use tokio::time::{Instant, timeout};
 use zookeeper_client as zk;
 
@@ -20,8 +22,6 @@ use super::error::ClusterError;
 use super::{Versioned, View, Vm};
 use crate::records::paths::Paths;
 use crate::records::placement::Placement;
-use crate::records::{Document, RecordError};
-use crate::spec::Spec;
 
 /// Time limit for one request to one server.
 const EACH: Duration = Duration::from_millis(600);
@@ -56,7 +56,8 @@ type NodeWrite = (String, Vec<u8>, Option<i32>);
 /// Writes to the ensemble.
 #[derive(Clone)]
 pub struct Writer {
-    pub(crate) sessions: Arc<Sessions>,
+    /// The connections to the arbiters.
+    pub sessions: Arc<Sessions>,
     paths: Paths,
     /// Time limit for a write.
     patience: Duration,
@@ -113,7 +114,7 @@ impl Writer {
     }
 
     /// Lets each write outlast an election. An agent has other work, and decides anew instead.
-    pub(crate) fn patient(self) -> Self {
+    pub fn patient(self) -> Self {
         Writer { patience: ELECTION, ..self }
     }
 
@@ -202,7 +203,7 @@ impl Writer {
 
     /// The same for a VM that may be new to `view`, and with the record of the networks. A new VM begins above the
     /// generations of all removed ones that had its name.
-    pub(crate) async fn specify_with(
+    pub async fn specify_with(
         &self,
         view: &View,
         vm: &str,
@@ -270,7 +271,7 @@ impl Writer {
     }
 
     /// Reads the newest record of the networks.
-    pub(crate) async fn read_networks<D: Document>(&self) -> Result<Option<Versioned<D>>, ClusterError> {
+    pub async fn read_networks<D: Document>(&self) -> Result<Option<Versioned<D>>, ClusterError> {
         let path = self.paths.networks();
         let read = async |session: &Session| {
             session.barrier(self.sessions.root()).await?;
@@ -286,7 +287,7 @@ impl Writer {
     }
 
     /// Writes that record over the version `instead_of`.
-    pub(crate) async fn write_networks(&self, bytes: &[u8], instead_of: Option<i32>) -> Result<Written, ClusterError> {
+    pub async fn write_networks(&self, bytes: &[u8], instead_of: Option<i32>) -> Result<Written, ClusterError> {
         self.prepare().await?;
         let path = self.paths.networks();
         self.ask(&path, async |session| {
@@ -354,7 +355,7 @@ impl Writer {
     }
 
     /// Records the removal of a VM whose newest generation was `newest`, unless that is done.
-    pub(crate) async fn record_removal(&self, name: &str, newest: u64) -> Result<(), ClusterError> {
+    pub async fn record_removal(&self, name: &str, newest: u64) -> Result<(), ClusterError> {
         let path = self.paths.removed();
         self.ask(&path, async |session| {
             loop {

@@ -1,8 +1,7 @@
 //! `lockstep arbiter`: a member of the group of servers that decides which host may run a VM.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::MetadataExt;
-use std::os::unix::fs::{chown, lchown};
+use std::os::unix::fs::{MetadataExt, chown, lchown};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -18,6 +17,7 @@ use lockstep_ensemble::raft::group::{self, Beginning};
 use lockstep_ensemble::server::{End, Member, Plan, StartError, Storage};
 use lockstep_ensemble::settings::{Environment, Settings};
 use lockstep_ensemble::stored::{self, StoredError};
+use lockstep_health::web::{Metrics, Report, Source};
 use lockstep_hypervisor::files::create_private_directory;
 use lockstep_hypervisor::output::{messages, wait};
 use lockstep_hypervisor::process::raise_descriptor_limit;
@@ -30,7 +30,6 @@ use tokio::sync::watch;
 
 use super::args::hosts::address;
 use super::args::http::HttpArgs;
-use crate::web::{Metrics, Report, Source};
 
 /// The default port for clients.
 const CLIENT_PORT: u16 = 2181;
@@ -197,8 +196,8 @@ fn plan(args: &ArbiterArgs) -> anyhow::Result<Plan> {
     super::args::listen::check(&listen_peers, "--listen-peers")?;
     super::args::listen::check(&listen_clients, "--listen-clients")?;
     super::args::listen::wait_for_predecessor([&listen_peers, &listen_clients], || false);
-    #[cfg(all(feature = "store", feature = "tls"))]
-    lockstep_cluster::membership::readdress::prefer_addresses(&peers);
+    #[cfg(feature = "cluster")]
+    lockstep_agent::membership::readdress::prefer_addresses(&peers);
     let ms = Duration::from_millis;
     let settings = Settings {
         heartbeat: ms(args.heartbeat),

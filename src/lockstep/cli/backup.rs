@@ -6,13 +6,13 @@ use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, Command};
-use lockstep_cluster::spec::address::Address;
-use lockstep_cluster::spec::launch::{Card, Disk};
 use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::host::exit_report::{ExitReport, scratch_log};
 use lockstep_hypervisor::host::pair::Start;
 use lockstep_machine::machine::{cpuid, root_image, vcpu};
 use lockstep_replication::Settings;
+use lockstep_spec::address::Address;
+use lockstep_spec::launch::{Card, Disk};
 
 use super::args::handed::HandedArgs;
 use super::args::keep::KeepArgs;

@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use anyhow::bail;
 use indicatif::{ProgressBar, ProgressStyle};
+use lockstep_bench::report::{Report, Setting, failure_line};
+use lockstep_bench::{Bench, MEASUREMENTS, Measurement, measurement};
 use lockstep_hypervisor::process;
 use lockstep_machine::machine::vcpu;
 use tokio::signal::unix::SignalKind;
-
-use crate::bench::report::{Report, Setting, failure_line};
-use crate::bench::{Bench, MEASUREMENTS, Measurement, measurement};
 
 /// Measure how fast this host runs, protects and replays guests.
 ///

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use lockstep_cluster::admin::lookup::Access;
+use lockstep_admin::lookup::Access;
 use lockstep_cluster::state::consoles::Consoles;
 use lockstep_hypervisor::console::client::{Client, ClientError, Event, Keyboard, Options, Timing, What};
 use lockstep_hypervisor::console::end_key::EndKey;
@@ -113,11 +113,6 @@ pub fn run(args: ConsoleArgs) -> anyhow::Result<ExitCode> {
     // A write to a blocked pipe may still be waiting in the background.
     runtime.0.shutdown_background();
     result
-}
-
-/// Attaches to the console port of a machine in this process. Returns when the machine ends or the user leaves.
-pub async fn attach_local(address: String) -> anyhow::Result<()> {
-    attach(&local_args(address), true).await.map(drop)
 }
 
 /// The same with a [local client](Client::local). The port at `address` serves only the status.

@@ -27,7 +27,6 @@ const LOOK_MS: u16 = 20;
 /// a crash, it gets the guest's first process: at the end of the recording if it still runs there, and otherwise at its
 /// beginning. The exit status is gdb's.
 #[derive(Clone, Debug, clap::Args)]
-#[non_exhaustive]
 pub struct DebugArgs {
     /// A recording, or the name of a VM that has saved one (`--keep-last`)
     #[arg(value_name = "FILE|VM")]

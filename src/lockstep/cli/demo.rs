@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use lockstep_hypervisor::console::client::What;
 use lockstep_hypervisor::{output, process, units};
+use lockstep_testbed::pair::{Pair, Vm};
 use nix::sys::signal::Signal;
 
 use self::net::NetArgs;
-use crate::testbed::pair::{Pair, Vm};
 
 /// Watch a guest survive the loss of its host.
 ///

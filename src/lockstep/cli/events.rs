@@ -5,10 +5,10 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
+use lockstep_admin::lookup::Access;
 use lockstep_arbiter::SharedValue;
-use lockstep_cluster::admin::lookup::Access;
-use lockstep_cluster::health::json;
 use lockstep_cluster::records::history::{self, KEPT, RecentEvents};
+use lockstep_health::json;
 use lockstep_hypervisor::host::events::{Event, What};
 use lockstep_hypervisor::process::runtime;
 use tokio::sync::{broadcast, oneshot};
@@ -107,6 +107,3 @@ pub async fn print_events(
     drop(keep);
     let _ = timeout(LAST_PATIENCE, end).await;
 }
-
-#[doc(hidden)]
-pub use super::released::lost::in_events::*;

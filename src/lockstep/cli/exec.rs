@@ -71,7 +71,7 @@ pub fn run(args: ExecArgs) -> anyhow::Result<ExitCode> {
 
 impl CommandArgs {
     /// The same with standard input, and with a terminal if `has_terminal`.
-    #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+    #[cfg(feature = "cluster")]
     pub fn interactive(self, has_terminal: bool) -> Self {
         CommandArgs { interactive: true, tty: self.tty || has_terminal, ..self }
     }

@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 
 use anyhow::ensure;
-use lockstep_cluster::admin::lookup::Access;
-use lockstep_cluster::operations::orders::Managed;
-use lockstep_cluster::operations::volumes::owners;
+use lockstep_admin::lookup::Access;
 use lockstep_cluster::state::Vm;
 use lockstep_hypervisor::process::runtime;
+use lockstep_operations::orders::Managed;
+use lockstep_operations::volumes::owners;
 
 use super::args::hosts::LookupArgs;
 

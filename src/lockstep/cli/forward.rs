@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use caps::Capability;
-use lockstep_cluster::admin::lookup::Access;
-use lockstep_cluster::agent::ingress;
+use lockstep_admin::lookup::Access;
+use lockstep_agent::ingress;
 use lockstep_hypervisor::net::user::entry::{self, Entry};
 use lockstep_hypervisor::net::user::publish::{Ports, Scope};
 use lockstep_hypervisor::process::{Signals, raise_descriptor_limit, runtime};

@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use lockstep_cluster::health::json::host_json;
 use lockstep_cluster::state::reader::look;
+use lockstep_health::json::host_json;
 use lockstep_hypervisor::process::runtime;
 
 use super::args::cluster::ClusterArgs;

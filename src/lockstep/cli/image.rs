@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use lockstep_admin::prune::Pruned;
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_cluster::admin::prune::Pruned;
 use lockstep_hypervisor::output::visible;
 use lockstep_hypervisor::process::runtime;
 use lockstep_image::cache;
@@ -182,8 +182,7 @@ fn remove(name: &Reference) -> anyhow::Result<()> {
 fn prune(arbiter: Option<ArbiterUri>, is_dry_run: bool) -> anyhow::Result<()> {
     let mut arbiters = Vec::from_iter(arbiter.into_iter().chain(default_arbiter()));
     arbiters.dedup_by_key(|arbiter| arbiter.to_string());
-    let Pruned { kept, removed, bytes } =
-        runtime()?.block_on(lockstep_cluster::admin::prune::prune(&arbiters, is_dry_run))?;
+    let Pruned { kept, removed, bytes } = runtime()?.block_on(lockstep_admin::prune::prune(&arbiters, is_dry_run))?;
     if !removed.is_empty() {
         note!(
             "warning: lockstep cannot know your own recordings, snapshots and archives. If one needs a removed image, \

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::Context;
-use lockstep_cluster::admin::lookup::{Access, NoSuchVm, Scope, Target};
+use lockstep_admin::lookup::{Access, NoSuchVm, Scope, Target};
 use serde_json::Value;
 
 use super::args::hosts::LookupArgs;

@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use lockstep_cluster::admin::lookup::{Access, Target};
-use lockstep_cluster::operations::lifecycle;
-use lockstep_cluster::operations::orders::Managed;
+use lockstep_admin::lookup::{Access, Target};
+use lockstep_backup::safeguard::orders;
 use lockstep_hypervisor::process::GRACE;
 use lockstep_hypervisor::units;
+use lockstep_operations::orders::Managed;
 
 use super::args::hosts::LookupArgs;
 use super::several::for_each;
@@ -66,7 +66,7 @@ pub struct RmArgs {
 }
 
 fn only_kill(text: &str) -> Result<(), String> {
-    match lockstep_cluster::spec::boot::signal_number(text)? {
+    match lockstep_spec::boot::signal_number(text)? {
         nix::libc::SIGKILL => Ok(()),
         number => Err(format!("send other signals with `lockstep exec VM kill -{number} 1`")),
     }
@@ -81,12 +81,12 @@ impl Vms {
 
 /// Runs `lockstep start`.
 pub fn start(StartArgs { vms }: StartArgs) -> anyhow::Result<ExitCode> {
-    for_each(&vms.names, async |name| lifecycle::start(&vms.agents_of(name).await?, name).await)
+    for_each(&vms.names, async |name| orders::start(&vms.agents_of(name).await?, name).await)
 }
 
 /// Runs `lockstep restart`.
 pub fn restart(RestartArgs { vms, grace }: RestartArgs) -> anyhow::Result<ExitCode> {
-    for_each(&vms.names, async |name| lifecycle::restart(&mut vms.agents_of(name).await?, name, grace).await)
+    for_each(&vms.names, async |name| orders::restart(&mut vms.agents_of(name).await?, name, grace).await)
 }
 
 /// Runs `lockstep kill`.
@@ -105,10 +105,10 @@ pub fn rm(RmArgs { vms, force }: RmArgs) -> anyhow::Result<ExitCode> {
         match scope.require(scope.find(name, Access::Manage).await)? {
             Target::Run(run) => run.remove(force).await?,
             Target::Registered { arbiter, .. } => {
-                lifecycle::remove(&mut Managed::open(&arbiter).await?, name, grace).await?
+                orders::remove(&mut Managed::open(&arbiter).await?, name, grace).await?
             }
             // A name may have a colon.
-            Target::Ports(_) => lifecycle::remove(&mut vms.agents_of(name).await?, name, grace).await?,
+            Target::Ports(_) => orders::remove(&mut vms.agents_of(name).await?, name, grace).await?,
         }
         super::print(&format!("{name}: removed\n"))?;
         Ok(ExitCode::SUCCESS)

@@ -3,12 +3,12 @@
 use std::process::ExitCode;
 
 use anyhow::ensure;
+use lockstep_admin::lookup::{Access, Target};
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_cluster::admin::lookup::{Access, Target};
-use lockstep_cluster::operations::console_output::ConsoleOutput;
-use lockstep_cluster::operations::logs::show::{Printer, Showing, parse_since, show};
-use lockstep_cluster::operations::orders::Managed;
 use lockstep_hypervisor::process::runtime;
+use lockstep_operations::console_output::ConsoleOutput;
+use lockstep_operations::logs::show::{Printer, Showing, parse_since, show};
+use lockstep_operations::orders::Managed;
 
 use super::args::hosts::Hosts;
 

@@ -3,92 +3,87 @@
 //! `args` has the options that several commands take, `tables` what they print, and `launch` runs a VM in this process.
 #![allow(clippy::disallowed_methods, reason = "this module connects lockstep with the host")]
 
-pub mod agent;
+mod agent;
 mod allocator;
 #[cfg(feature = "arbiter")]
-pub mod arbiter;
+mod arbiter;
 mod args;
-pub mod backup;
-#[cfg(not(demo))]
-pub mod bench;
+mod backup;
+#[cfg(feature = "bench")]
+mod bench;
 mod completions;
-#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+#[cfg(feature = "cluster")]
 mod compose;
-pub mod console;
-pub mod cp;
-pub mod debug;
-pub mod demo;
+mod console;
+mod cp;
+mod debug;
+mod demo;
 mod df;
-pub mod doctor;
-pub mod events;
-pub mod exec;
-pub mod forget;
-pub mod forward;
+mod doctor;
+mod events;
+mod exec;
+mod forget;
+mod forward;
 pub mod help;
-pub mod history;
-pub mod hosts;
-pub mod image;
+mod history;
+mod hosts;
+mod image;
 mod inspect;
 #[cfg(feature = "tls")]
-pub mod keys;
+mod keys;
 mod launch;
 mod lifecycle;
-pub mod log;
-pub mod logs;
+mod log;
+mod logs;
 mod man;
-#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
-pub mod membership;
+#[cfg(feature = "cluster")]
+mod membership;
 mod network;
-pub mod pause;
-pub mod place;
-pub mod primary;
-pub mod protect;
-pub mod record;
-pub mod register;
-pub(crate) mod released;
-pub mod replay;
-pub mod reset;
-pub mod restore;
-pub mod resume;
-pub mod run;
-pub mod save;
+mod pause;
+mod place;
+mod primary;
+mod protect;
+mod record;
+mod register;
+mod replay;
+mod reset;
+mod restore;
+mod resume;
+mod run;
+mod save;
 mod several;
-pub mod snapshot;
-#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+mod snapshot;
+#[cfg(feature = "cluster")]
 mod snapshots;
 mod stats;
-pub mod status;
-pub mod stop;
+mod status;
+mod stop;
 #[cfg(feature = "store")]
-pub mod store;
-pub mod switch;
+mod store;
+mod switch;
 mod tables;
 #[cfg(feature = "top")]
-pub mod top;
-pub mod unprotect;
-pub mod update;
-pub mod versions;
-pub mod vms;
-pub mod volume;
-
-pub use args::secrets::take_arguments;
-#[doc(hidden)]
-pub use released::*;
+mod top;
+mod unprotect;
+mod update;
+mod versions;
+mod vms;
+mod volume;
 
 use std::ffi::OsString;
 use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+pub use args::secrets::take_arguments;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches};
-use lockstep_cluster::admin::lookup::NeedsArbiter;
+use lockstep_admin::lookup::NeedsArbiter;
 use lockstep_hypervisor::output::print;
 use lockstep_image::cache;
 use lockstep_image::program::ProgramError;
-use lockstep_machine::machine::Backend;
 use lockstep_machine::machine::interface::EndReason;
-use lockstep_machine::machine::root_image;
+use lockstep_machine::machine::{Backend, root_image};
 use lockstep_transport::Settings;
 
 use self::args::backend::{self, Guests};
@@ -146,14 +141,14 @@ enum Command {
     Store(store::StoreArgs),
     Volume(volume::VolumeArgs),
     Network(network::NetworkArgs),
-    #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+    #[cfg(feature = "cluster")]
     Cluster(membership::ClusterCommandArgs),
     Agent(agent::AgentArgs),
     Protect(protect::ProtectArgs),
     Update(update::UpdateArgs),
-    #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+    #[cfg(feature = "cluster")]
     Compose(compose::ComposeArgs),
-    #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+    #[cfg(feature = "cluster")]
     Snapshots(snapshots::SnapshotsArgs),
     Start(lifecycle::StartArgs),
     Restart(lifecycle::RestartArgs),
@@ -193,7 +188,7 @@ enum Command {
     Images(image::ListArgs),
     #[cfg(feature = "tls")]
     Keys(keys::KeysArgs),
-    #[cfg(not(demo))]
+    #[cfg(feature = "bench")]
     Bench(bench::BenchArgs),
     Demo(demo::DemoArgs),
     Doctor(doctor::DoctorArgs),
@@ -208,7 +203,7 @@ impl Command {
             Run(_) | Record(_) | Primary(_) | Backup(_) | Restore(_) | Demo(_) => Guests::Hosts,
             Agent(args) => Guests::Manages(args.data_directory(&args.host_name()?)),
             Replay(_) | Debug(_) => Guests::Runs,
-            #[cfg(not(demo))]
+            #[cfg(feature = "bench")]
             Bench(_) => Guests::Runs,
             Doctor(_) => Guests::Checks,
             _ => Guests::Elsewhere,
@@ -286,7 +281,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     if let Some(images) = cache::directory() {
         root_image::keep_index(images.join(cache::INDEX));
     }
-    crate::testbed::process::IS_THE_PROGRAM.store(true, std::sync::atomic::Ordering::Relaxed);
+    lockstep_testbed::process::IS_THE_PROGRAM.store(true, std::sync::atomic::Ordering::Relaxed);
     backend::settle(cli.backend, cli.command.guests()?)?;
     let end = match cli.command {
         Command::Run(args) => run::run(args),
@@ -304,13 +299,13 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Store(args) => store::run(args),
         Command::Volume(args) => volume::run(args),
         Command::Network(args) => network::run(args),
-        #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+        #[cfg(feature = "cluster")]
         Command::Cluster(args) => membership::run(args),
         Command::Agent(args) => agent::run(args),
         Command::Protect(args) => protect::run(args),
-        #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+        #[cfg(feature = "cluster")]
         Command::Compose(args) => compose::run(args),
-        #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+        #[cfg(feature = "cluster")]
         Command::Snapshots(args) => snapshots::run(args),
         Command::Start(args) => lifecycle::start(args),
         Command::Restart(args) => lifecycle::restart(args),
@@ -348,7 +343,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Images(args) => image::list(args).map(|()| ExitCode::SUCCESS),
         #[cfg(feature = "tls")]
         Command::Keys(args) => keys::run(args),
-        #[cfg(not(demo))]
+        #[cfg(feature = "bench")]
         Command::Bench(args) => bench::run(args),
         Command::Doctor(args) => doctor::run(args),
         Command::Demo(args) => demo::run(args),
@@ -356,7 +351,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Man(args) => man::run(args),
     };
     #[cfg(feature = "http")]
-    crate::web::finish();
+    lockstep_health::web::finish();
     end
 }
 

@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
+use lockstep_admin::lookup::Scope;
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_cluster::admin::lookup::Scope;
-use lockstep_cluster::operations::networks::local::Local;
-use lockstep_cluster::operations::networks::{self, ListedLink, Network, linking};
-use lockstep_cluster::operations::orders::Managed;
 use lockstep_hypervisor::process::runtime;
+use lockstep_operations::networks;
+use lockstep_operations::networks::local::Local;
+use lockstep_operations::networks::{ListedLink, Network, linking};
+use lockstep_operations::orders::Managed;
 
 use super::tables::Table;
 
@@ -103,11 +104,11 @@ pub fn run(NetworkArgs { arbiter, local, command }: NetworkArgs) -> anyhow::Resu
         // On a lone machine, Compose has networks too. It takes a new one when a project names it.
         let is_link = matches!(command, Command::Link { .. } | Command::Unlink { .. });
         ensure!(!(is_link && local), "--local: the networks of `lockstep run` cannot be linked");
-        #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+        #[cfg(feature = "cluster")]
         if let (Command::Link { name, host }, true) = (&command, has_files) {
             ensure!(nix::unistd::geteuid().is_root(), "on a machine that is in no cluster, a link needs root");
             let link = async |managed: &Managed| linking::link(managed, name, host.as_deref()).await;
-            return lockstep_cluster::compose::lone::within(link).await.map(|()| ExitCode::SUCCESS);
+            return lockstep_operations::lone::within(link).await.map(|()| ExitCode::SUCCESS);
         }
         let only_files = local || has_files && matches!(command, Command::Create { .. });
         let arbiter = if only_files { None } else { scope.storage().await? };

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
-use lockstep_cluster::operations::orders::{Managed, Until, order};
 use lockstep_cluster::records::placement::{Placement, Wish};
 use lockstep_cluster::scheduling::filter::{Fitting, Wanted};
 use lockstep_cluster::scheduling::times::Times;
 use lockstep_cluster::state::writer::{Placing, Written};
 use lockstep_cluster::state::{View, Vm};
+use lockstep_operations::orders::{Managed, Until, order};
 
 use super::args::cluster::ClusterArgs;
 
@@ -84,6 +84,3 @@ fn check(args: &PlaceArgs, view: &View, vm: &Vm) -> anyhow::Result<Wish> {
     }
     Ok(Wish { primary, backup: args.backup.clone() })
 }
-
-#[doc(hidden)]
-pub use super::released::lost::in_place::*;

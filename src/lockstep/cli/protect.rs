@@ -9,18 +9,19 @@ use std::process::ExitCode;
 use anyhow::{Context, bail, ensure};
 use clap::builder::Resettable;
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_cluster::operations::orders::{Managed, Until};
-use lockstep_cluster::operations::protect::{Change, Mode, Request};
-use lockstep_cluster::spec::launch::{Amendment, Card, Guest, Network, Root, Unset};
-use lockstep_cluster::spec::protection::LogChoice;
-use lockstep_cluster::spec::{RestartPolicy, Spec};
+use lockstep_backup::safeguard::orders;
 use lockstep_hypervisor::net::user::publish::Ports;
 use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::units;
 use lockstep_image::reference::Reference;
 use lockstep_image::store::Pulled;
 use lockstep_machine::machine::cpu::Cpu;
+use lockstep_operations::orders::{Managed, Until};
+use lockstep_operations::protect::{Change, Mode, Request};
 use lockstep_replication::Method;
+use lockstep_spec::launch::{Amendment, Card, Guest, Network, Root, Unset};
+use lockstep_spec::protection::LogChoice;
+use lockstep_spec::{RestartPolicy, Spec};
 
 use super::agent::label;
 use super::args::keep::KeepLimitArgs;
@@ -28,7 +29,6 @@ use super::args::networks::NetworkChoiceArgs;
 use super::args::program::ProgramArgs;
 use super::args::protection::{ReleaseArgs, method};
 use super::args::pull::{self, ContainerImageArgs, Policy};
-use crate::guest;
 
 /// Let the agents start a VM, protect it, and restore its protection after every loss.
 ///
@@ -154,7 +154,7 @@ pub struct ProtectArgs {
     restart: Option<(bool, Option<RestartPolicy>)>,
     #[command(flatten)]
     keep: KeepLimitArgs,
-    #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+    #[cfg(feature = "cluster")]
     #[command(flatten)]
     schedule: super::args::schedule::ScheduleArgs,
     /// Remove settings, before the other options take effect
@@ -205,7 +205,7 @@ pub fn run(args: ProtectArgs) -> anyhow::Result<ExitCode> {
     let amending = args.amending()?;
     let request = amending.request(if args.boot_anew { Mode::BootAnew } else { Mode::Change })?;
     args.with_schedule(|| {
-        runtime()?.block_on(async { request.order(&Managed::open(args.arbiter()?).await?, until).await })
+        runtime()?.block_on(async { orders::protect(&Managed::open(args.arbiter()?).await?, request, until).await })
     })
 }
 
@@ -217,7 +217,7 @@ impl ProtectArgs {
 
     /// Runs the `rest` of the command, and changes the VM's schedule of snapshots.
     pub(super) fn with_schedule(&self, rest: impl FnOnce() -> anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
-        #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+        #[cfg(feature = "cluster")]
         let rest = || self.schedule.around(self.arbiter()?, &self.vm, &self.unset, rest);
         rest()
     }
@@ -268,8 +268,8 @@ impl ProtectArgs {
             return Ok(Some(Guest::Linux { root, kernel: None }));
         }
         let Some(name) = &self.guest else { return Ok(is_stock.then_some(Guest::Stock { root: None })) };
-        guest::check_not_removed(name, &self.arguments)?;
-        if guest::find(name).is_some() {
+        lockstep_guests::check_not_removed(name, &self.arguments)?;
+        if lockstep_guests::find(name).is_some() {
             return Ok(Some(Guest::Application(name.clone())));
         }
         ensure!(
@@ -296,13 +296,13 @@ impl Amending<'_> {
 impl Change for Amending<'_> {
     fn apply(&self, spec: &mut Spec) -> anyhow::Result<()> {
         let launch = self.amendment.apply(&self.args.vm, spec)?;
-        #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+        #[cfg(feature = "cluster")]
         if self.args.schedule.is_given() {
-            lockstep_cluster::snapshots::schedules::check_disk(&self.args.vm, spec)?;
+            lockstep_backup::schedules::check_disk(&self.args.vm, spec)?;
         }
         if (self.amendment.guest.is_some() || !self.amendment.arguments.is_empty())
             && let Guest::Application(name) = &launch.guest
-            && let Some(app) = guest::find(name)
+            && let Some(app) = lockstep_guests::find(name)
         {
             app.check(&launch.arguments)?;
         }
@@ -313,6 +313,3 @@ impl Change for Amending<'_> {
         self.args.image.get()?.map_or_else(|| pull::get(name, Policy::Missing), Ok)
     }
 }
-
-#[doc(hidden)]
-pub use super::released::lost::in_protect::*;

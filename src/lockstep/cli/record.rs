@@ -6,13 +6,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use lockstep_cluster::spec::kernel::needs_replay;
 use lockstep_hypervisor::execution::file_log::FileLog;
 use lockstep_hypervisor::host::solo::From;
 use lockstep_hypervisor::migration::snapshot;
 use lockstep_hypervisor::units;
 use lockstep_machine::log::file::{LogReader, LogWriter};
 use lockstep_machine::machine::Tracking;
+use lockstep_spec::kernel::needs_replay;
 
 use super::args::launch::LaunchArgs;
 use super::args::solo::SoloArgs;
@@ -80,6 +80,3 @@ fn go_on_from(from: &Path, log: &Path) -> anyhow::Result<LogWriter<File>> {
     snapshot::copy(&mut reader, &mut writer).with_context(|| from.display().to_string())?;
     Ok(writer)
 }
-
-#[doc(hidden)]
-pub use super::released::lost::in_record::*;

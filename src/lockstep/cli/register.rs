@@ -4,9 +4,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use lockstep_admin::lookup::Access;
 use lockstep_arbiter::ensemble::despite_election;
 use lockstep_arbiter::{Arbiter, ArbiterError, Claim, Verdict};
-use lockstep_cluster::admin::lookup::Access;
 use lockstep_hypervisor::console_port::Port;
 use lockstep_hypervisor::control::commands::Ports;
 use lockstep_hypervisor::process::runtime;

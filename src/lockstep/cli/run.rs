@@ -10,7 +10,6 @@ use lockstep_machine::machine::Tracking;
 use super::args::launch::LaunchArgs;
 use super::args::solo::SoloArgs;
 use super::launch::solo::{Vm, begin, status, with_console};
-use crate::guest;
 
 /// Boot a guest on this host, unprotected, with its console on this terminal. Example: `lockstep run redis:7`
 /// runs a container image, and `lockstep run -- python3 x.py` a program of this host.
@@ -32,8 +31,9 @@ pub struct RunArgs {
 /// `lockstep run`.
 pub fn run(mut args: RunArgs) -> anyhow::Result<ExitCode> {
     if args.machine.guest.as_deref() == Some("list") {
-        let line = |app: &guest::App| format!("{:<48} {}\n", format!("{} {}", app.name, app.arguments()), app.about);
-        super::print(&guest::APPS.iter().map(line).collect::<String>())?;
+        let line =
+            |app: &lockstep_guests::App| format!("{:<48} {}\n", format!("{} {}", app.name, app.arguments()), app.about);
+        super::print(&lockstep_guests::APPS.iter().map(line).collect::<String>())?;
         return Ok(ExitCode::SUCCESS);
     }
     let mut vm = Vm::of(&args.machine, &args.from)?;

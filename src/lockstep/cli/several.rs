@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use lockstep_cluster::admin::lookup::NeedsArbiter;
+use lockstep_admin::lookup::NeedsArbiter;
 use lockstep_hypervisor::output;
 use lockstep_hypervisor::process::runtime;
 

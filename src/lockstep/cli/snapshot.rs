@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
-use lockstep_cluster::admin::lookup::Access;
+use lockstep_admin::lookup::Access;
 use lockstep_hypervisor::console_port::Port;
 use lockstep_hypervisor::files::replace;
 use lockstep_hypervisor::migration::chunk::{ChunkError, Part, Unpacker};

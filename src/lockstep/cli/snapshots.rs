@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_cluster::admin::backups::{Library, Listed, Restore, Sources, serve};
+use lockstep_backup::repositories::{Library, Listed, Restore, Sources, serve};
 use lockstep_hypervisor::process::runtime;
 
 use super::tables::Table;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use lockstep_cluster::admin::lookup::{Access, Listing};
+use lockstep_admin::lookup::{Access, Listing};
 use lockstep_hypervisor::process::runtime;
 
 use super::args::hosts::LookupArgs;

@@ -4,7 +4,7 @@ use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use lockstep_cluster::admin::lookup::Access;
+use lockstep_admin::lookup::Access;
 use lockstep_hypervisor::console_port::Port;
 use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::status::address::AddressFault;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use lockstep_cluster::files::space::{ImagesOfLogs, unneeded_images};
 use lockstep_cluster::records::replica_entry::reachable;
+use lockstep_health::web::{Metrics, Report, Source};
 use lockstep_hypervisor::host::machine_log::replayer::WithImages;
 use lockstep_hypervisor::process::{raise_descriptor_limit, runtime};
 use lockstep_hypervisor::units;
@@ -34,7 +35,6 @@ use super::args::hosts::address;
 use super::args::http::HttpArgs;
 use super::args::listen::{listen, wait_for_predecessor};
 use super::volume::{CatalogueArgs, NODE_PATIENCE, state_of};
-use crate::web::{Metrics, Report, Source};
 
 /// The time between two attempts of a new disk to replace a lost one.
 const NUMBER_PAUSE: Duration = Duration::from_secs(1);

@@ -2,9 +2,9 @@
 
 use std::process::ExitCode;
 
-use lockstep_cluster::operations::orders::{Managed, Until, order};
-use lockstep_cluster::spec::Spec;
 use lockstep_hypervisor::process::runtime;
+use lockstep_operations::orders::{Managed, Until, order};
+use lockstep_spec::Spec;
 
 use super::args::cluster::ClusterArgs;
 

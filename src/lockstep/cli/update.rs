@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::builder::Resettable;
-use lockstep_cluster::admin::lookup::{Access, Scope};
-use lockstep_cluster::operations::orders::Managed;
-use lockstep_cluster::operations::protect::Mode;
-use lockstep_cluster::operations::rollback::{Rollback, mention_data};
-use lockstep_cluster::operations::safeguard::Safeguard;
-use lockstep_cluster::operations::update::update;
-use lockstep_cluster::snapshots::Owner;
+use lockstep_admin::lookup::{Access, Scope};
+use lockstep_backup::rollback::{Rollback, mention_data};
+use lockstep_backup::safeguard::Safeguard;
+use lockstep_backup::snapshots::Owner;
 use lockstep_hypervisor::process::{GRACE, runtime};
 use lockstep_hypervisor::units;
+use lockstep_operations::orders::Managed;
+use lockstep_operations::protect::Mode;
+use lockstep_operations::update::update;
 
 use super::protect::ProtectArgs;
 

@@ -2,10 +2,10 @@
 
 use std::process::ExitCode;
 
-use lockstep_cluster::health::kernels;
-use lockstep_cluster::health::versions::{self, Kind, ProcessVersion};
 use lockstep_cluster::state::View;
 use lockstep_cluster::state::reader::look_through;
+use lockstep_health::versions::{Kind, ProcessVersion};
+use lockstep_health::{kernels, versions};
 use lockstep_hypervisor::process::runtime;
 use lockstep_transport::program_version;
 use serde_json::json;

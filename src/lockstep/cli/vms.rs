@@ -2,13 +2,13 @@
 
 use std::process::ExitCode;
 
-use lockstep_cluster::admin::lookup::Listing;
-use lockstep_cluster::health::Subject;
+use lockstep_admin::lookup::Listing;
+use lockstep_health::Subject;
 use lockstep_hypervisor::output::visible;
 use lockstep_hypervisor::process::runtime;
 
 use super::args::hosts::LookupArgs;
-use super::tables::cluster::{assessed_vms_table, findings};
+use super::tables::cluster::{findings, vms_table};
 use super::tables::{Table, summary};
 
 /// List the VMs of a cluster, or else of this machine: their state, image, ports and uptime.
@@ -68,7 +68,7 @@ impl VmsArgs {
 fn of_cluster(listing: &Listing) -> String {
     let Listing { seen, health, .. } = listing;
     let summaries = summary::columns(listing.names(true).map(|name| (listing, name)));
-    let table: Table<13> = assessed_vms_table(&seen.view, &seen.figures, health).beside(summaries);
+    let table: Table<13> = vms_table(&seen.view, &seen.figures, health).beside(summaries);
     let addresses = String::from_iter(seen.addresses.iter().map(|(name, ip)| format!("{name}: at {ip}\n")));
     let verified = seen.pairs.iter().filter(|(_, pair)| pair.verifies_outputs);
     let verified = String::from_iter(verified.map(|(name, _)| format!("{name}: its backup verifies its outputs\n")));

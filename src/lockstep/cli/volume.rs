@@ -9,16 +9,17 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
-use lockstep_arbiter::catalogue;
+use lockstep_admin::lookup::{Scope, VolumeHome};
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_cluster::admin::lookup::{Scope, VolumeHome};
-use lockstep_cluster::operations::volumes::histories::{self, Copies};
-use lockstep_cluster::operations::volumes::{
-    CHAIN_PATIENCE, COPIES, Local, POLL_PAUSE, health_of, least_used, unreachable, wait_for_chain,
-};
+use lockstep_arbiter::{SharedValue, catalogue};
 use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::units;
-use lockstep_store::catalogue::{Known, Register, SizedBy, VolumeRecord};
+use lockstep_operations::volumes::histories::Copies;
+use lockstep_operations::volumes::{
+    CHAIN_PATIENCE, COPIES, Local, POLL_PAUSE, health_of, histories, least_used, unreachable, wait_for_chain,
+};
+pub use lockstep_operations::volumes::{NODE_PATIENCE, state_of};
+use lockstep_store::catalogue::{Known, SizedBy, VolumeRecord};
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::chain::node::Standing;
 use lockstep_store::chain::snapshots::Snapshot;
@@ -34,8 +35,6 @@ use tokio::time::{sleep, timeout};
 
 use super::tables::Table;
 
-pub use lockstep_cluster::operations::volumes::{NODE_PATIENCE, state_of};
-
 const NO_NODES: &str = "this needs storage nodes: name their arbiter (--arbiter URI or LOCKSTEP_ARBITER)";
 
 /// The list of nodes and volumes to use.
@@ -48,7 +47,7 @@ pub struct CatalogueArgs {
 
 impl CatalogueArgs {
     /// Opens the list.
-    pub fn open(&self) -> anyhow::Result<Arc<dyn Register>> {
+    pub fn open(&self) -> anyhow::Result<Arc<dyn SharedValue>> {
         catalogue::open(&self.arbiter).context("--arbiter")
     }
 

@@ -8,12 +8,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use lockstep_machine::machine::{Backend, processors};
+use lockstep_testbed::LOOK_EVERY;
+use lockstep_testbed::pair::words;
+use lockstep_testbed::process::{confine, lockstep};
 use nix::libc::{SIGHUP, SIGINT, SIGKILL, SIGTERM, SIGXCPU, SIGXFSZ};
-
-use crate::guest;
-use crate::testbed::LOOK_EVERY;
-use crate::testbed::pair::words;
-use crate::testbed::process::{confine, lockstep};
 
 /// Rounds of the program in a recording, and in each step of a failover.
 pub(crate) const ROUNDS: u32 = 3;
@@ -47,7 +45,7 @@ pub(super) struct Miss {
 /// Writes the program's image into `directory`. Returns the options that name it, and those that boot it.
 pub(crate) fn program(directory: &Path, backend: Backend, rounds: u32) -> anyhow::Result<(Vec<String>, Vec<String>)> {
     let image = directory.join("stress.img");
-    guest::write_stress_image(&image)?;
+    lockstep_guests::write_stress_image(&image)?;
     let clock = if processors::is_software_on(backend) { "" } else { "rdtsc" };
     let boots = words(&format!("--memory 272 -- /stress {rounds} {clock}"));
     Ok((

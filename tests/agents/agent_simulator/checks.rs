@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use lockstep::agent::filter::on_host;
-use lockstep::agent::scheduler::{Act, Place, decide};
-use lockstep::agent::times::{Times, restart_pause_ns};
-use lockstep::cluster::placement::Why;
-use lockstep::cluster::view::{Condition, View, Vm};
-use lockstep::replication::ReleaseOn;
+use lockstep_cluster::records::placement::Why;
+use lockstep_cluster::scheduling::filter::on_host;
+use lockstep_cluster::scheduling::scheduler::{Act, Place, decide};
+use lockstep_cluster::scheduling::times::{Times, restart_pause_ns};
+use lockstep_cluster::state::{Condition, View, Vm};
+use lockstep_replication::ReleaseOn;
 
 use super::world::{Machine, Part, ROUND_NS, World};
 

@@ -1,6 +1,6 @@
 //! The one part of the simulated cluster that half works, and what a client sees of each VM.
 
-use lockstep::agent::state_machine::Sickness;
+use lockstep_agent::state_machine::Sickness;
 
 use super::world::{Machine, Part, Proc, World};
 

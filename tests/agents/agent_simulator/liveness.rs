@@ -1,10 +1,10 @@
 //! The liveness property: with a majority of the arbiters, each VM runs, or its advice names the step that it waits for.
 
-use lockstep::agent::advice::advice;
-use lockstep::agent::times::boots;
-use lockstep::cluster::placement::Placement;
-use lockstep::cluster::view::{Versioned, Vm};
-use lockstep::replication::ReleaseOn;
+use lockstep_cluster::records::placement::Placement;
+use lockstep_cluster::scheduling::advice::advice;
+use lockstep_cluster::scheduling::times::boots;
+use lockstep_cluster::state::{Versioned, Vm};
+use lockstep_replication::ReleaseOn;
 
 use super::world::World;
 

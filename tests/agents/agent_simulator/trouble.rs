@@ -1,11 +1,11 @@
 //! Events from outside the simulated cluster: hosts die, return and are stopped, processes die, and operators make
 //! requests.
 
-use lockstep::agent::reconciler::Process as State;
-use lockstep::agent::state_machine::{Departure, Input};
-use lockstep::cluster::placement::{Placement, Wish};
-use lockstep::cluster::records::Host;
-use lockstep::cluster::spec::Spec;
+use lockstep_agent::reconciler::Process as State;
+use lockstep_agent::state_machine::{Departure, Input};
+use lockstep_cluster::records::Host;
+use lockstep_cluster::records::placement::{Placement, Wish};
+use lockstep_spec::Spec;
 use support::Random;
 
 use super::world::{Part, Proc, World};

@@ -8,18 +8,19 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use lockstep::agent::reconciler::{Here, Process as State};
-use lockstep::agent::state_machine::{Agent, Bug, Effect, Input};
-use lockstep::arbiter::Claim;
-use lockstep::arbiter::removed::RemovedVms;
-use lockstep::cluster::process::Process;
-use lockstep::cluster::records::{Host, Replica, VERSION};
-use lockstep::cluster::spec::Spec;
-use lockstep::cluster::state::watcher::Seen;
-use lockstep::cluster::view::{HostView, Versioned, View, Vm};
-use lockstep::console::status::Role;
-use lockstep::replication::ReleaseOn;
-use lockstep::replication::phase::Phase;
+use lockstep_agent::reconciler::{Here, Process as State};
+use lockstep_agent::state_machine::{Agent, Bug, Effect, Input};
+use lockstep_arbiter::Claim;
+use lockstep_arbiter::removed::RemovedVms;
+use lockstep_cluster::local_system::process::Process;
+use lockstep_cluster::records::{Host, Replica};
+use lockstep_cluster::state::watcher::Seen;
+use lockstep_cluster::state::{HostView, Versioned, View, Vm};
+use lockstep_hypervisor::status::Role;
+use lockstep_replication::ReleaseOn;
+use lockstep_replication::phase::Phase;
+use lockstep_spec::Spec;
+use lockstep_spec::document::VERSION;
 use support::Random;
 
 use super::faults::Parts;

@@ -1,7 +1,7 @@
 //! Tests registers in a cluster of Debian's etcd.
 
-use lockstep::arbiter::{ArbiterError, Verdict};
-use lockstep::testbed::process::Process;
+use lockstep_arbiter::{ArbiterError, Verdict};
+use lockstep_testbed::process::Process;
 use support::etcd::Etcd;
 
 use crate::kinds::quorum::{self, Quorum};

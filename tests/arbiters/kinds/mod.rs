@@ -9,14 +9,16 @@ pub mod quorum;
 pub mod zookeeper;
 
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
-use lockstep::arbiter::register::Flaw;
-use lockstep::arbiter::{Arbiter, ArbiterError, Claim, Verdict};
-use lockstep::cluster::history::{self, History};
-use lockstep::host::events::Event;
+use lockstep_arbiter::register::Flaw;
+use lockstep_arbiter::{Arbiter, ArbiterError, Claim, Verdict};
+use lockstep_cluster::records::history;
+use lockstep_cluster::records::history::RecentEvents;
+use lockstep_hypervisor::host::events::Event;
 use lockstep_store::catalogue::Known;
 use lockstep_store::chain::storage::Version;
 use support::eventually;
@@ -41,7 +43,7 @@ pub trait Place: Sync {
 
 /// Opens an arbiter client.
 pub fn open(uri: &str) -> Arc<dyn Arbiter> {
-    lockstep::arbiter::open(&uri.parse().expect("a URI")).expect("an arbiter").0
+    lockstep_arbiter::open(&uri.parse().expect("a URI")).expect("an arbiter").0
 }
 
 /// A claim of `host` for `generation`.
@@ -311,16 +313,16 @@ pub fn events_of_all_hosts_are_kept(place: &dyn Place) {
             });
         }
     });
-    let read = |vm| History::read(&*place.open().events(vm).expect("a place for events")).expect("a history").1;
+    let read = |vm| RecentEvents::read(&*place.open().events(vm).expect("a place for events")).expect("a history").1;
     let mut events = read(VM).events;
     events.sort_by_key(|event| event.at_ms);
     assert_eq!(events, [0, 1, 2, 3].map(told));
-    assert_eq!(read("another"), History::default());
+    assert_eq!(read("another"), RecentEvents::default());
 }
 
 /// The marks of volumes only rise, and leave the catalogue as it is.
 pub fn marks_rise_beside_the_catalogue(place: &dyn Place) {
-    let catalogue = lockstep::arbiter::catalogue::open(&place.uri().parse().unwrap()).unwrap();
+    let catalogue = lockstep_arbiter::catalogue::open(&place.uri().parse().unwrap()).unwrap();
     let known = Known::unread(catalogue.clone());
     let version = |number| Version { epoch: 1, number };
     tokio::runtime::Runtime::new().unwrap().block_on(async {
@@ -337,7 +339,7 @@ pub fn names_are_kept_apart_and_those_that_are_none_are_errors(place: &dyn Place
     let register = place.open();
     let mut names =
         vec!["vm", "VM", ".", "..", "a b", "a%20b", "a%2520b", "ä\u{1f600}", "zookeeper", "vms", "generation"];
-    let long = "x".repeat(lockstep::arbiter::MAX_NAME);
+    let long = "x".repeat(lockstep_arbiter::MAX_NAME);
     names.push(&long);
     for (index, name) in names.iter().enumerate() {
         let mine = claim(1, index as u64);

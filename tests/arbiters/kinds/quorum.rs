@@ -1,7 +1,7 @@
 //! Tests registers on several servers, for every protocol.
 
-use lockstep::arbiter::Verdict;
-use lockstep::testbed::process::Process;
+use lockstep_arbiter::Verdict;
+use lockstep_testbed::process::Process;
 use nix::sys::signal::Signal;
 use support::eventually;
 

@@ -3,11 +3,11 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use lockstep::arbiter::zookeeper::Session;
-use lockstep::arbiter::{ArbiterError, Verdict};
-use lockstep::testbed::ensemble::{Arbiters, Kind, Settings};
-use lockstep::testbed::process::Process;
-use lockstep::testbed::proxy::Proxy;
+use lockstep_arbiter::zookeeper::Session;
+use lockstep_arbiter::{ArbiterError, Verdict};
+use lockstep_testbed::ensemble::{Arbiters, Kind, Settings};
+use lockstep_testbed::process::Process;
+use lockstep_testbed::proxy::Proxy;
 use zookeeper_client as zk;
 
 use crate::kinds::quorum::Quorum;

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use compare::Symbols;
 use driver::{Driver, Request};
-use lockstep::testbed::proxy::Proxy;
+use lockstep_testbed::proxy::Proxy;
 use script::{Script, Step, Word};
 
 /// The script's file.

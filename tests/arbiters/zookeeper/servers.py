@@ -1,5 +1,5 @@
 """Starts servers of a given kind for Python programs: command, ports and settings. The Rust tests use
-`src/lockstep/testbed/ensemble.rs` instead.
+`src/testbed/ensemble.rs` instead.
 """
 
 import ctypes

@@ -3,11 +3,13 @@
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Shutdown, TcpStream};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use lockstep::testbed::load::sqlite::{self, Session};
+use lockstep_testbed::load::sqlite;
+use lockstep_testbed::load::sqlite::Session;
 use support::computers::Computers;
 use support::readme::HOSTS;
 use support::{Random, eventually, scratch};

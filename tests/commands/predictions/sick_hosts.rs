@@ -1,6 +1,6 @@
 //! Tests that a host which half works is named and left, whatever its role, and returns after its repair.
 
-use lockstep::testbed::process::program;
+use lockstep_testbed::process::program;
 use support::computers::Computers;
 use support::net::tellers::{Tellers, audit};
 use support::readme::{self, HOSTS, PAUSE};

@@ -6,8 +6,8 @@ use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::time::Duration;
 
 use lockstep_cluster::files::{self, Directory, Server};
-use lockstep_cluster::operations::logs::keep_last_lines;
 use lockstep_hypervisor::console::stored::{Piece, Segment};
+use lockstep_operations::logs::keep_last_lines;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::wait;

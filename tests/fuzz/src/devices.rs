@@ -1,6 +1,6 @@
 //! What a guest writes to its devices' registers and rings, and a guest's image.
 
-use lockstep_machine::image::program::Program;
+use lockstep_image::program::Program;
 use lockstep_machine::machine::blocks::{Completion, Outcome};
 use lockstep_machine::machine::boot;
 use lockstep_machine::machine::devices::virtio::Device;

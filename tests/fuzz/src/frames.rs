@@ -1,13 +1,13 @@
 //! Inputs that consist of lockstep's frames: log files, the logging channel, the console and control port, snapshots.
 
-use lockstep_hypervisor::console::status::Status;
-use lockstep_hypervisor::console::wire::{Reader, ServerMessage};
+use lockstep_hypervisor::console_port::wire::{Reader, ServerMessage};
 use lockstep_hypervisor::host::channel;
 use lockstep_hypervisor::migration::chunk::{ChunkError, Unpacker};
 use lockstep_hypervisor::migration::state::GuestState;
 use lockstep_hypervisor::net::port::Port;
 use lockstep_hypervisor::net::spec::Backend;
 use lockstep_hypervisor::net::user::tunnel;
+use lockstep_hypervisor::status::Status;
 use lockstep_machine::log::boot::decode_boot;
 use lockstep_machine::log::file::{LogReader, StateFrame};
 use lockstep_machine::log::frame::{self, FrameKind, HEADER_BYTES};

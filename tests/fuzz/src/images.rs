@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use lockstep_hypervisor::disk::image::Buffer;
 use lockstep_hypervisor::disk::open::{Owner, open};
+use lockstep_image::container::Config;
 use lockstep_image::oci::Manifest;
+use lockstep_image::program::check;
 use lockstep_image::reference::Reference;
 use lockstep_image::registry::Challenge;
-use lockstep_machine::image::container::Config;
-use lockstep_machine::image::program::check;
-use lockstep_machine::image::tree::{Data, Tree};
-use lockstep_machine::image::{archive, container, erofs as root_image};
+use lockstep_image::tree::{Data, Tree};
+use lockstep_image::{archive, container, erofs as root_image};
 
 /// Reads an image's files, as before a program starts from it.
 fn look_at(files: &Tree) {

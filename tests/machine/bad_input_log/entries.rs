@@ -1,12 +1,12 @@
 //! Random entries of a log.
 
-use lockstep::log::entry::{Answer, Body, Entry};
-use lockstep::machine::blocks::{Completion, Completions, MAX_REQUEST, Outcome};
-use lockstep::machine::digest::{Digest, PageCheck};
-use lockstep::machine::execution_point::ExecutionPoint;
-use lockstep::machine::interface::{ConsoleInput, Control, EndReason};
-use lockstep::machine::packets::{HEADER, Packets};
-use lockstep::machine::preemption::Part;
+use lockstep_machine::log::entry::{Answer, Body, Entry};
+use lockstep_machine::machine::blocks::{Completion, Completions, MAX_REQUEST, Outcome};
+use lockstep_machine::machine::digest::{Digest, PageCheck};
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::interface::{ConsoleInput, Control, EndReason};
+use lockstep_machine::machine::packets::{HEADER, Packets};
+use lockstep_machine::machine::preemption::Part;
 use proptest::collection::vec;
 use proptest::prelude::*;
 

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use lockstep::machine::blocks::{Completions, Operation, Outcome, Request, Requests};
+use lockstep_machine::machine::blocks::{Completions, Operation, Outcome, Request, Requests};
 use support::Random;
 
 /// The number of sectors. It is small, so that requests overlap.

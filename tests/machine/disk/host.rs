@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-use lockstep::disk::DiskError;
-use lockstep::disk::open::Owner;
-use lockstep::disk::port::DiskPort;
-use lockstep::disk::spec::DiskSpec;
-use lockstep::execution::Disk;
-use lockstep::machine::blocks::{Completions, Requests};
+use lockstep_hypervisor::disk::DiskError;
+use lockstep_hypervisor::disk::open::Owner;
+use lockstep_hypervisor::disk::port::DiskPort;
+use lockstep_hypervisor::disk::spec::DiskSpec;
+use lockstep_hypervisor::execution::Disk;
+use lockstep_machine::machine::blocks::{Completions, Requests};
 
 /// The longest time to wait for an expected event.
 const PATIENCE: Duration = Duration::from_secs(60);

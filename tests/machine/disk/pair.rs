@@ -3,10 +3,10 @@
 
 use std::path::{Path, PathBuf};
 
-use lockstep::execution::Disk;
-use lockstep::machine::blocks::{Completions, Outcome, Requests};
-use lockstep::machine::snapshot::DiskConfig;
-use lockstep::replication::output_gate::{Gated, Protection};
+use lockstep_hypervisor::execution::Disk;
+use lockstep_machine::machine::blocks::{Completions, Outcome, Requests};
+use lockstep_machine::machine::snapshot::DiskConfig;
+use lockstep_replication::output_gate::{Gated, Protection};
 
 use crate::disk::guest::{Guest, SECTORS};
 use crate::disk::host::{self, Host};

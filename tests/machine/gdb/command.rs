@@ -69,7 +69,7 @@ fn a_program_behind_a_script_is_debugged_also_from_a_snapshot() {
     fs::create_dir(directory.join("gdb")).expect("a directory");
     fs::write(directory.join("gdb/gdbinit"), everywhere).expect("a file");
     let mut command =
-        lockstep::testbed::process::lockstep(["debug", path(&snapshot), "--", "-batch", "-ex", "backtrace"]);
+        lockstep_testbed::process::lockstep(["debug", path(&snapshot), "--", "-batch", "-ex", "backtrace"]);
     let said = text(&command.env("XDG_CONFIG_HOME", directory).output().expect("lockstep"));
     assert!(
         said.contains("no process crashes in this recording; sum[1] is at the end") && said.contains(" main ()"),
@@ -87,7 +87,7 @@ fn ctrl_c_interrupts_gdb_and_what_is_missing_is_named() {
     );
     let log = path(&recorded.log);
     let session = "(gdb) break often if 0\n(gdb) shell echo ready >&2\n(gdb) continue\n(gdb) print 6 * 7\n(gdb) quit 5";
-    let mut command = lockstep::testbed::process::lockstep(["debug", log, "--", "-nx", "-batch"]);
+    let mut command = lockstep_testbed::process::lockstep(["debug", log, "--", "-nx", "-batch"]);
     command.args(super::commands(session)).process_group(0).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("lockstep");
     let mut lines = std::io::BufRead::lines(std::io::BufReader::new(child.stderr.take().expect("a pipe")));
@@ -104,7 +104,7 @@ fn ctrl_c_interrupts_gdb_and_what_is_missing_is_named() {
         let output = command.output().expect("lockstep");
         assert!(output.status.code() == Some(1) && text(&output).contains(reason), "{}", text(&output));
     };
-    refused(lockstep::testbed::process::lockstep(["debug", log]).env("PATH", "/nowhere"), "install gdb");
+    refused(lockstep_testbed::process::lockstep(["debug", log]).env("PATH", "/nowhere"), "install gdb");
     let empty = recorded.directory.path().join("cache");
-    refused(lockstep::testbed::process::lockstep(["debug", log]).env("XDG_CACHE_HOME", empty), "root image (--root)");
+    refused(lockstep_testbed::process::lockstep(["debug", log]).env("XDG_CACHE_HOME", empty), "root image (--root)");
 }

@@ -2,19 +2,21 @@
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::SeqCst;
 use std::thread::JoinHandle;
 
-use lockstep::execution::Network;
-use lockstep::machine::packets::{HEADER, Packets};
-use lockstep::net::port::Port;
-use lockstep::net::spec::Backend;
-use lockstep::os::task::Runtime;
-use lockstep::testbed::process::run;
-use lockstep::testbed::site::Namespace;
+use lockstep_hypervisor::execution::Network;
+use lockstep_hypervisor::net::port::Port;
+use lockstep_hypervisor::net::spec::Backend;
+use lockstep_machine::machine::packets::{HEADER, Packets};
+use lockstep_os::task::Runtime;
+use lockstep_testbed::process::run;
+use lockstep_testbed::site::Namespace;
 use nix::libc;
-use nix::sys::socket::{AddressFamily, LinkAddr, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrLike};
-use nix::sys::socket::{bind, recv, send, socket};
+use nix::sys::socket::{
+    AddressFamily, LinkAddr, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrLike, bind, recv, send, socket,
+};
 use support::eventually;
 
 pub const GUEST_MAC: [u8; 6] = [0x52, 0x54, 0, 0xaa, 0xbb, 0xcc];

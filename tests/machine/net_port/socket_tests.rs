@@ -4,14 +4,14 @@ use std::io::{ErrorKind, Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 
-use lockstep::execution::Network;
-use lockstep::machine::packets::{HEADER, Packets};
-use lockstep::net::NetError;
-use lockstep::net::link::LinkError;
-use lockstep::net::port::Port;
-use lockstep::net::socket::SocketError;
-use lockstep::net::spec::Backend;
-use lockstep::replication::output_gate::{Gated, Protection};
+use lockstep_hypervisor::execution::Network;
+use lockstep_hypervisor::net::NetError;
+use lockstep_hypervisor::net::link::LinkError;
+use lockstep_hypervisor::net::port::Port;
+use lockstep_hypervisor::net::socket::SocketError;
+use lockstep_hypervisor::net::spec::Backend;
+use lockstep_machine::machine::packets::{HEADER, Packets};
+use lockstep_replication::output_gate::{Gated, Protection};
 use support::{Random, eventually, seed};
 
 use super::outside::{Carried, OUTSIDE_MAC, batch, frame, number_of};

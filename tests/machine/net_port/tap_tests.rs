@@ -1,17 +1,17 @@
 //! Tests the port on a TAP device.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 
-use lockstep::execution::Network;
-use lockstep::net::NetError;
-use lockstep::net::link::LinkError;
-use lockstep::net::port::Port;
-use lockstep::net::received;
-use lockstep::net::spec::{Backend, NetSpec, SpecError};
-use lockstep::net::tap::TapError;
-use lockstep::os::clock::boot_clock_ns;
-use lockstep::replication::output_gate::{Gated, Protection};
+use lockstep_hypervisor::execution::Network;
+use lockstep_hypervisor::net::link::LinkError;
+use lockstep_hypervisor::net::port::Port;
+use lockstep_hypervisor::net::spec::{Backend, NetSpec, SpecError};
+use lockstep_hypervisor::net::tap::TapError;
+use lockstep_hypervisor::net::{NetError, received};
+use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_replication::output_gate::{Gated, Protection};
 use support::eventually;
 
 use super::outside::{GUEST_IP, Outside, arp, batch, number_of};

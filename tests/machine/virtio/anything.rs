@@ -3,7 +3,8 @@
 use std::cell::RefCell;
 use std::ops::Range;
 
-use lockstep::machine::memory::{self, Memory};
+use lockstep_machine::machine::memory;
+use lockstep_machine::machine::memory::Memory;
 use proptest::prelude::*;
 use virtio_bindings::bindings::virtio_mmio::*;
 use vm_memory::{Bytes, GuestAddress};

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use lockstep::machine::blocks::{Completion, Completions, Operation, Outcome, Request, Requests, SECTOR};
-use lockstep::machine::devices::virtio::blk::Blk;
-use lockstep::machine::snapshot::DiskConfig;
+use lockstep_machine::machine::blocks::{Completion, Completions, Operation, Outcome, Request, Requests, SECTOR};
+use lockstep_machine::machine::devices::virtio::blk::Blk;
+use lockstep_machine::machine::snapshot::DiskConfig;
 use virtio_bindings::bindings::virtio_blk::*;
 
 use super::{Driver, EVENT_IDX, INDIRECT, VERSION_1, WRITE};

@@ -9,11 +9,11 @@ pub mod disk;
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
-use lockstep::machine::devices::virtio::Device;
-use lockstep::machine::devices::virtio::net::Nic;
-use lockstep::machine::memory::Memory;
-use lockstep::machine::packets::{HEADER, Packets};
-use lockstep::machine::snapshot::NicConfig;
+use lockstep_machine::machine::devices::virtio::Device;
+use lockstep_machine::machine::devices::virtio::net::Nic;
+use lockstep_machine::machine::memory::Memory;
+use lockstep_machine::machine::packets::{HEADER, Packets};
+use lockstep_machine::machine::snapshot::NicConfig;
 use virtio_bindings::bindings::virtio_config::*;
 use virtio_bindings::bindings::virtio_mmio::*;
 use virtio_bindings::bindings::virtio_net::*;

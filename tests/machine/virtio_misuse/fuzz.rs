@@ -4,10 +4,10 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use lockstep::machine::devices::virtio::Device;
-use lockstep::machine::devices::virtio::net::Nic;
-use lockstep::machine::memory::Memory;
-use lockstep::machine::packets::Packets;
+use lockstep_machine::machine::devices::virtio::Device;
+use lockstep_machine::machine::devices::virtio::net::Nic;
+use lockstep_machine::machine::memory::Memory;
+use lockstep_machine::machine::packets::Packets;
 use proptest::prelude::*;
 use virtio_bindings::bindings::virtio_config::*;
 use virtio_bindings::bindings::virtio_mmio::*;
@@ -284,7 +284,7 @@ fn run(script: &[Step], memories: [&Memory; 2], seen: &mut Seen) {
     (run.seen.sent, run.seen.received, run.seen.checked_receptions) = tried;
 }
 
-/// Kinds of [`Misuse`](lockstep::machine::devices::virtio::misuse::Misuse).
+/// Kinds of [`Misuse`](lockstep_machine::machine::devices::virtio::misuse::Misuse).
 const KINDS: usize = 10;
 
 /// The number of scripts, unless `PROPTEST_CASES` is set.

@@ -11,10 +11,10 @@
 
 use std::time::{Duration, Instant};
 
-use lockstep::cluster::view::Condition;
-use lockstep::console::status::Status;
-use lockstep::testbed::load::redis::Reply;
-use lockstep::testbed::site::{Machine, NAMES, SERVER};
+use lockstep_cluster::state::Condition;
+use lockstep_hypervisor::status::Status;
+use lockstep_testbed::load::redis::Reply;
+use lockstep_testbed::site::{Machine, NAMES, SERVER};
 use support::net::capture::{Capture, Heard};
 use support::net::crowd::{Crowd, Seen};
 use support::net::open;

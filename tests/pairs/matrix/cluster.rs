@@ -4,12 +4,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use lockstep::cluster::view::{Condition, View};
-use lockstep::console::status::{Role, Status};
-use lockstep::testbed::agents::Agents;
-use lockstep::testbed::ensemble::four_letters;
-use lockstep::testbed::process::{Process, program};
-use lockstep::testbed::site::{CLIENT, Cable, GUEST, MAC, Machine, NAMES, Site, arbiter_address, channel_address};
+use lockstep_cluster::state::{Condition, View};
+use lockstep_hypervisor::status::{Role, Status};
+use lockstep_testbed::agents::Agents;
+use lockstep_testbed::ensemble::four_letters;
+use lockstep_testbed::process::{Process, program};
+use lockstep_testbed::site::{CLIENT, Cable, GUEST, MAC, Machine, NAMES, Site, arbiter_address, channel_address};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use support::console::status;

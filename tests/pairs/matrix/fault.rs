@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use lockstep::testbed::site::{Cable, Machine};
+use lockstep_testbed::site::{Cable, Machine};
 
 use super::ARBITERS;
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use lockstep::testbed::site::{Cable, Machine};
+use lockstep_testbed::site::{Cable, Machine};
 
 use super::fault::Injection;
 use super::{ARBITERS, HOSTS};

@@ -7,7 +7,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use lockstep::testbed::site::{Cable, Machine, NAMES};
+use lockstep_testbed::site::{Cable, Machine, NAMES};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use support::Random;

@@ -3,11 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use lockstep::console::status::{LogNodePart, LogNodeStatus, Role, Status};
-use lockstep::testbed;
-use lockstep::testbed::process::run;
-use lockstep::testbed::site::{Machine, NAMES, channel_address};
-use lockstep::testbed::store::nbd_with_keys;
+use lockstep_hypervisor::status::{LogNodePart, LogNodeStatus, Role, Status};
+use lockstep_testbed::process::run;
+use lockstep_testbed::site::{Machine, NAMES, channel_address};
+use lockstep_testbed::store::nbd_with_keys;
 use serde_json::Value;
 use support::{PATIENCE, eventually};
 
@@ -96,7 +95,7 @@ impl Cluster {
     #[track_caller]
     pub fn heals(&self) -> Parts {
         let (mut missing, mut durable) = (String::new(), None);
-        let healed = testbed::eventually("the cluster heals", || {
+        let healed = lockstep_testbed::eventually("the cluster heals", || {
             let parts = self.whole().and_then(|parts| {
                 self.has_log(parts.hosts[0], &mut durable)?;
                 self.has_volume()?;

@@ -4,13 +4,14 @@
 use std::io::Result;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use lockstep::testbed::load::redis::{Connection, Reply};
-use lockstep::testbed::process::run;
-use lockstep::testbed::site::{SERVER, Site};
+use lockstep_testbed::load::redis::{Connection, Reply};
+use lockstep_testbed::process::run;
+use lockstep_testbed::site::{SERVER, Site};
 use support::{Random, eventually, within};
 
 /// The server. `lockstep protect` gets its words separated by spaces, so none of them can be empty.

@@ -1,7 +1,7 @@
 //! Services do equal batches of work in a pair.
 
-use lockstep::testbed::process::Process;
-use lockstep::testbed::site::{NAMES, Site};
+use lockstep_testbed::process::Process;
+use lockstep_testbed::site::{NAMES, Site};
 use support::console::{Console, status};
 use support::count_from;
 

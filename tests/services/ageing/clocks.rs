@@ -9,8 +9,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::UNIX_EPOCH;
 
-use lockstep::testbed::cluster::{Cluster, HOSTS, OPERATOR};
-use lockstep::testbed::process::{Process, lockstep};
+use lockstep_testbed::cluster::{Cluster, HOSTS, OPERATOR};
+use lockstep_testbed::process::{Process, lockstep};
 use support::{PATIENCE, eventually};
 
 use super::hosted::{Hosted, ask, fail_over, watch};

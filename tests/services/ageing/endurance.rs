@@ -3,9 +3,9 @@
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-use lockstep::testbed::cluster::{Cluster, HOSTS, OPERATOR};
-use lockstep::testbed::process::{Process, program};
-use lockstep::testbed::site::NAMES;
+use lockstep_testbed::cluster::{Cluster, HOSTS, OPERATOR};
+use lockstep_testbed::process::{Process, program};
+use lockstep_testbed::site::NAMES;
 use support::count_from;
 
 use super::growth::{Figure, Growth};

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use lockstep::testbed::cluster::{Cluster, HOSTS, OPERATOR};
-use lockstep::testbed::process::{Process, run};
-use lockstep::testbed::site::{GUEST, NAMES};
+use lockstep_testbed::cluster::{Cluster, HOSTS, OPERATOR};
+use lockstep_testbed::process::{Process, run};
+use lockstep_testbed::site::{GUEST, NAMES};
 use nix::sys::signal::{Signal, kill};
 use serde_json::Value;
 

@@ -6,10 +6,10 @@ use std::net::{Shutdown, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use lockstep::testbed::cluster::{Cluster, HOSTS};
-use lockstep::testbed::process::{Process, lockstep};
-use lockstep::testbed::site::NAMES;
 use lockstep_hypervisor::control::request;
+use lockstep_testbed::cluster::{Cluster, HOSTS};
+use lockstep_testbed::process::{Process, lockstep};
+use lockstep_testbed::site::NAMES;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use support::{PATIENCE, count_from};
 use tempfile::TempDir;
@@ -105,7 +105,7 @@ impl Guest {
     }
 
     fn counts(&self) -> Counts {
-        std::thread::sleep(lockstep::testbed::pair::SETTLE);
+        std::thread::sleep(lockstep_testbed::pair::SETTLE);
         let status = support::console::status(Self::CONTROL, None).expect("a status");
         println!("{} ms of processor time", status.usage.unwrap().cpu_ns / 1_000_000);
         let mut counts = vec![("exits", status.instant_exits), ("safepoints", status.instant_polls)];

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
-use lockstep::testbed::site::Namespace;
+use lockstep_testbed::site::Namespace;
 use nix::unistd::Pid;
 
 use super::growth::Figure;

@@ -5,9 +5,9 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 
-use lockstep::testbed::cluster::{Cluster, HOSTS, OPERATOR};
-use lockstep::testbed::site::{NAMES, guests_address};
 use lockstep_os::maxima;
+use lockstep_testbed::cluster::{Cluster, HOSTS, OPERATOR};
+use lockstep_testbed::site::{NAMES, guests_address};
 use support::{PATIENCE, count_from};
 
 use super::growth::{Figure, Growth};

@@ -1,7 +1,7 @@
 //! Runs `redis-benchmark` repeatedly as a continuous load. Each run must end without errors.
 
-use lockstep::testbed::process::Process;
-use lockstep::testbed::site::{GUEST, Namespace};
+use lockstep_testbed::process::Process;
+use lockstep_testbed::site::{GUEST, Namespace};
 
 use super::start;
 use crate::eventually;

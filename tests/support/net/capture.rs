@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use lockstep::testbed::site::{MAC, Site, guests_port};
+use lockstep_testbed::site::{MAC, Site, guests_port};
 use nix::libc;
 use nix::sys::socket::{AddressFamily, LinkAddr, SockFlag, SockType, recvfrom, setsockopt, socket, sockopt};
 use nix::sys::time::TimeVal;

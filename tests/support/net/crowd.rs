@@ -9,12 +9,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use lockstep_testbed::load::redis::{Connection, Reply};
+use lockstep_testbed::site::Namespace;
+
 use super::linear::{Call, explain};
 use super::object::{Ask, Items, Object, Told};
 use super::open;
 use crate::{PATIENCE, Random, eventually};
-use lockstep::testbed::load::redis::{Connection, Reply};
-use lockstep::testbed::site::Namespace;
 
 /// The number of keys of each kind. There are enough to keep each history short, and few enough that clients use the
 /// same keys.

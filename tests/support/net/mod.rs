@@ -13,9 +13,9 @@ use std::net::SocketAddr;
 use std::process::Command;
 use std::time::Duration;
 
-use lockstep::testbed::load::redis::Connection;
-use lockstep::testbed::process::Process;
-use lockstep::testbed::site::Namespace;
+use lockstep_testbed::load::redis::Connection;
+use lockstep_testbed::process::Process;
+use lockstep_testbed::site::Namespace;
 
 /// Starts a program in a namespace. `words` are its name and arguments.
 #[track_caller]

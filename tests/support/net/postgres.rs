@@ -3,8 +3,8 @@
 use std::io::{BufReader, Error, ErrorKind, Read, Result, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 
-use lockstep::testbed::load::redis::connect;
-use lockstep::testbed::site::{Namespace, SERVER, Site};
+use lockstep_testbed::load::redis::connect;
+use lockstep_testbed::site::{Namespace, SERVER, Site};
 
 use crate::computers::Computers;
 

@@ -14,7 +14,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use lockstep::testbed::process::{Process, run};
+use lockstep_testbed::process::{Process, run};
 use nix::unistd::User;
 
 use super::postgres::{Server, Session};

@@ -6,12 +6,12 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use lockstep::execution::{Disk, DiskReplayError};
-use lockstep::machine::blocks::{
+use lockstep_hypervisor::execution::{Disk, DiskReplayError};
+use lockstep_machine::machine::blocks::{
     Completion, Completions, MAX_COUNT, MAX_REQUEST, Operation, Outcome, Request, Requests, SECTOR,
 };
-use lockstep::machine::snapshot::DiskConfig;
-use lockstep::os::host_events::HostEvents;
+use lockstep_machine::machine::snapshot::DiskConfig;
+use lockstep_machine::os::host_events::HostEvents;
 
 use crate::Random;
 

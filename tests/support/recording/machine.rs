@@ -7,20 +7,18 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use lockstep::execution::file_log::{FileLog, FileSource, Watch};
-use lockstep::execution::recorder::Recorder;
-use lockstep::execution::replayer::{Replayer, Tally};
-use lockstep::execution::{Backends, Console, Disk, NoDisk};
-use lockstep::guest;
-use lockstep::host::vcpu_thread::VcpuThread;
-use lockstep::log::entry::{Body, Entry};
-use lockstep::log::file::{LogReader, LogWriter};
-use lockstep::machine::divergence::Divergence;
-use lockstep::machine::execution_point;
-use lockstep::machine::interface::{ConsoleInput, EndReason, Halt};
-use lockstep::machine::snapshot::Boot;
-use lockstep::machine::{Machine, Tracking, cpuid, vcpu};
-use lockstep::os::host_events::HostEvents;
+use lockstep_hypervisor::execution::file_log::{FileLog, FileSource, Watch};
+use lockstep_hypervisor::execution::recorder::Recorder;
+use lockstep_hypervisor::execution::replayer::{Replayer, Tally};
+use lockstep_hypervisor::execution::{Backends, Console, Disk, NoDisk};
+use lockstep_hypervisor::host::vcpu_thread::VcpuThread;
+use lockstep_machine::log::entry::{Body, Entry};
+use lockstep_machine::log::file::{LogReader, LogWriter};
+use lockstep_machine::machine::divergence::Divergence;
+use lockstep_machine::machine::interface::{ConsoleInput, EndReason, Halt};
+use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::machine::{Machine, Tracking, cpuid, execution_point, vcpu};
+use lockstep_machine::os::host_events::HostEvents;
 
 use crate::Random;
 
@@ -29,7 +27,7 @@ pub const DEADLINE: Duration = Duration::from_secs(120);
 
 /// A boot record for the built-in image, with this command line and this host's processor.
 pub fn boot(command_line: &str) -> Boot {
-    boot_image(guest::IMAGE.to_vec(), command_line)
+    boot_image(lockstep_guests::IMAGE.to_vec(), command_line)
 }
 
 /// A boot record for any image, with this command line and this host's processor.
@@ -286,7 +284,7 @@ pub fn replay_with(file: &Path, disk: Arc<dyn Disk>) -> Ran {
 pub fn read_log(file: &Path) -> (Boot, Vec<Entry>) {
     let mut reader = LogReader::open(file).expect("a log");
     let boot = reader.boot().clone();
-    lockstep::migration::snapshot::skip(&mut reader).expect("a state");
+    lockstep_hypervisor::migration::snapshot::skip(&mut reader).expect("a state");
     (boot, reader.map(|entry| entry.expect("a readable entry")).collect())
 }
 

@@ -4,18 +4,18 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use lockstep::execution::file_log::{FileSource, Watch};
-use lockstep::execution::replayer::{Replayer, Source, Tally};
-use lockstep::execution::{Backends, Disk, NoDisk};
-use lockstep::log::file::LogReader;
-use lockstep::machine::blocks::Requests;
-use lockstep::machine::digest::Digest;
-use lockstep::machine::execution_point::ExecutionPoint;
-use lockstep::machine::interface::{EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Until};
-use lockstep::machine::packets::Packets;
-use lockstep::machine::pages::Pages;
-use lockstep::machine::snapshot::MachineState;
-use lockstep::machine::{Blank, Machine, Tracking};
+use lockstep_hypervisor::execution::file_log::{FileSource, Watch};
+use lockstep_hypervisor::execution::replayer::{Replayer, Source, Tally};
+use lockstep_hypervisor::execution::{Backends, Disk, NoDisk};
+use lockstep_machine::log::file::LogReader;
+use lockstep_machine::machine::blocks::Requests;
+use lockstep_machine::machine::digest::Digest;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::interface::{EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Until};
+use lockstep_machine::machine::packets::Packets;
+use lockstep_machine::machine::pages::Pages;
+use lockstep_machine::machine::snapshot::MachineState;
+use lockstep_machine::machine::{Blank, Machine, Tracking};
 
 use super::machine::Terminal;
 use crate::Random;

@@ -3,7 +3,8 @@
 use std::path::Path;
 use std::process::{Command, Output};
 
-use lockstep::testbed::process::{self, Process};
+use lockstep_testbed::process;
+use lockstep_testbed::process::Process;
 
 /// Starts `lockstep` with these arguments.
 #[track_caller]

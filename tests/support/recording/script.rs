@@ -2,12 +2,12 @@
 
 use std::collections::VecDeque;
 
-use lockstep::machine::blocks::Requests;
-use lockstep::machine::digest::Digest;
-use lockstep::machine::execution_point::ExecutionPoint;
-use lockstep::machine::interface::{EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Until};
-use lockstep::machine::packets::Packets;
-use lockstep::machine::snapshot::MachineState;
+use lockstep_machine::machine::blocks::Requests;
+use lockstep_machine::machine::digest::Digest;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::interface::{EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Until};
+use lockstep_machine::machine::packets::Packets;
+use lockstep_machine::machine::snapshot::MachineState;
 
 /// The scripted host. Its clock returns the number of exits, and its entropy is always zero.
 #[derive(Default)]

@@ -11,18 +11,16 @@ use lockstep_image::roots::{RootId, Roots};
 use lockstep_machine::machine::snapshot::RootImageId;
 use tempfile::NamedTempFile;
 
+pub use self::open::{cluster, open, open_for};
 use super::{Directory, FilesError, image_name};
 use crate::files;
 use crate::state::{View, Vm};
-
-pub(crate) use self::open::cluster;
-pub use self::open::{open, open_for};
 
 /// The number of hosts that get a new image from its operator, so that it survives the loss of one. The others fetch it.
 const FIRST_COPIES: usize = 2;
 
 /// The label that an agent gives its host while an image there is damaged. Its value is that image's digest.
-pub(crate) const DAMAGED_LABEL: &str = "damaged-image";
+pub const DAMAGED_LABEL: &str = "damaged-image";
 
 /// The identity of a machine's root image, as records have it.
 pub fn id_of(RootImageId { bytes, digest }: RootImageId) -> RootId {
@@ -57,7 +55,7 @@ pub async fn fetch(
 }
 
 /// Overwrites an image in `roots` with a copy from any of these ports, even if the page cache still has it intact.
-pub(crate) async fn repair(ports: &[(String, String)], id: RootId, roots: &Roots) -> anyhow::Result<()> {
+pub async fn repair(ports: &[(String, String)], id: RootId, roots: &Roots) -> anyhow::Result<()> {
     let keep = |roots: &Roots, id, file: NamedTempFile| match RootId::of(file.path())? == id {
         true => roots.repair(id, file.path()),
         false => Err(io::Error::other("its copy is damaged")),

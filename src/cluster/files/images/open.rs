@@ -14,7 +14,7 @@ use crate::state::View;
 use crate::state::reader::look;
 
 /// The cluster at an arbiter. `None`: that kind of arbiter has no agents.
-pub(crate) async fn cluster(arbiter: &ArbiterUri) -> anyhow::Result<Option<View>> {
+pub async fn cluster(arbiter: &ArbiterUri) -> anyhow::Result<Option<View>> {
     match arbiter {
         ArbiterUri::ZooKeeper(_) => look(arbiter).await.map(Some),
         ArbiterUri::File(_) | ArbiterUri::Etcd(_) => Ok(None),

@@ -90,7 +90,7 @@ pub async fn has_file(address: &str, path: &Path) -> Result<bool, FilesError> {
 }
 
 /// What uses the space of the host of the agent at `address`.
-pub(crate) async fn usage(address: &str) -> Result<Vec<FileSystemUsage>, FilesError> {
+pub async fn usage(address: &str) -> Result<Vec<FileSystemUsage>, FilesError> {
     match ask(address, Request::Usage).await? {
         (_, Answer::Usage(json)) => serde_json::from_str(&json).map_err(|_| FilesError::NoAgent),
         _ => Err(FilesError::NoAgent),

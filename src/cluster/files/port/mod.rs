@@ -12,8 +12,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-pub(crate) use client::usage;
-pub use client::{FilesError, fetch, has_file, list, put, report};
+pub use client::{FilesError, fetch, has_file, list, put, report, usage};
 use lockstep_arbiter::names::escape;
 use serde::{Deserialize, Serialize};
 pub use server::{DEFAULT_PORT, Server};

@@ -67,8 +67,8 @@ pub(in crate::cli) fn settle(wanted: Option<Backend>, guests: Guests) -> anyhow:
 /// The verdict on the back end that this process would use, if the command needs one.
 fn heed_trial(guests: &Guests, may_fall_back: bool) -> Option<Verdict> {
     // The demo's build has no Linux programs. A replica has its agent's verdict.
-    let is_managed = std::env::var_os(lockstep_cluster::agent::process_table::MANAGED_VARIABLE).is_some();
-    if cfg!(demo) || is_managed || trials::is_skipped() {
+    let is_managed = std::env::var_os(lockstep_agent::process_table::MANAGED_VARIABLE).is_some();
+    if !lockstep_guests::has_linux() || is_managed || trials::is_skipped() {
         return None;
     }
     let trials = match guests {

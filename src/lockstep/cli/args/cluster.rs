@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::Sessions;
-use lockstep_cluster::ClusterError;
+use lockstep_cluster::state::ClusterError;
 
 /// The cluster to use.
 #[derive(Clone, Debug, clap::Args)]

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
-use lockstep_cluster::spec::program::Variable;
 use lockstep_hypervisor::files;
+use lockstep_spec::program::Variable;
 
 /// The largest file with variables, bytes. The kernel's command line has no room for more.
 const LARGEST_ENV_FILE: u64 = 1 << 20;

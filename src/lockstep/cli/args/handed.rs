@@ -1,9 +1,9 @@
 //! The options by which an agent hands a launch to its replica.
 
 use anyhow::Context;
-use lockstep_cluster::spec::launch::Launch;
 use lockstep_hypervisor::host::control::ReplicaSettings;
 use lockstep_hypervisor::host::pair_settings::PairSettings;
+use lockstep_spec::launch::Launch;
 
 /// See the module.
 #[derive(Clone, Debug, clap::Args)]

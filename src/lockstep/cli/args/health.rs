@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use lockstep_cluster::spec::health_check::{HealthCheck, Nanoseconds};
 use lockstep_hypervisor::units;
+use lockstep_spec::health_check::{HealthCheck, Nanoseconds};
 
 /// Options for the health check. Each replaces that setting of an IMAGE's `HEALTHCHECK`.
 #[derive(Clone, Debug, Default, clap::Args)]

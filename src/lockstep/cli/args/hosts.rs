@@ -3,16 +3,12 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
+use lockstep_admin::lookup::{Access, Scope, Target};
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_cluster::admin::lookup::{Access, Scope, Target};
-use lockstep_cluster::state::consoles::Consoles;
 use lockstep_hypervisor::console_port::wire::Command;
 use lockstep_hypervisor::control::commands::Ports;
-use lockstep_hypervisor::control::local_vms;
 use lockstep_hypervisor::process::runtime;
-
-use super::own_cluster::HINT;
 
 /// Checks that an argument is `HOST:PORT`.
 pub fn address(text: &str) -> Result<String, String> {
@@ -83,34 +79,10 @@ impl Hosts {
         Hosts { machine: vec![vm.into()], lookup: LookupArgs { arbiter: Some(arbiter.clone()), local: false } }
     }
 
-    /// The VM's name and its arbiter, if the user has given a name that is not that of a VM of `run`.
-    pub fn named(&self) -> anyhow::Result<Option<(&str, &ArbiterUri)>> {
-        let Some(name) = self.machine.iter().find(|part| !part.contains(':')) else { return Ok(None) };
-        ensure!(self.machine.len() == 1, "one VM's name, or the addresses of its hosts");
-        match self.lookup.cluster() {
-            Some(arbiter) => Ok(Some((name, arbiter))),
-            None if local_vms::find(name)?.is_some() => Ok(None),
-            None => bail!(
-                "`{name}` is not HOST:PORT, and you run no VM of that name here; to find a VM by its name, use --arbiter \
-                 URI (or LOCKSTEP_ARBITER). {HINT}"
-            ),
-        }
-    }
-
     /// The VM's arbiter.
     pub fn arbiter(&self) -> anyhow::Result<&ArbiterUri> {
         ensure!(!self.lookup.local, "--local: this needs an arbiter");
         self.lookup.cluster().context("no arbiter given: use --arbiter URI or LOCKSTEP_ARBITER")
-    }
-
-    /// Console ports of the machine's hosts. The host that runs it comes first.
-    pub async fn addresses(&self) -> anyhow::Result<Vec<String>> {
-        Ok(self.follow().await?.borrow().clone())
-    }
-
-    /// The same, updated when the machine moves.
-    pub async fn follow(&self) -> anyhow::Result<Consoles> {
-        self.find(Access::Control).await?.follow().await
     }
 
     /// The console ports as given, for a command that waits there: the next VM may open the port of an ended run.

@@ -1,4 +1,4 @@
-//! `--http`: the address of the [web page](crate::web).
+//! `--http`: the address of the [web page](lockstep_health::web).
 
 use std::sync::Arc;
 
@@ -6,9 +6,10 @@ use lockstep_arbiter::SharedValue;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_cluster::state::watcher::Following;
+use lockstep_health::web;
+use lockstep_health::web::{Reporter, Source};
 
 use super::listen;
-use crate::web::{self, Reporter, Source};
 
 /// The option of every daemon.
 #[derive(Clone, Debug, Default, clap::Args)]

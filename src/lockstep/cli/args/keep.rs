@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Context;
-use lockstep_cluster::spec::launch::KeepChange;
 use lockstep_hypervisor::host::control::HostControl;
 use lockstep_hypervisor::keeper::Limits;
 use lockstep_hypervisor::keeper::directory::default_directory;
 use lockstep_hypervisor::units;
+use lockstep_spec::launch::KeepChange;
 
 use super::limits::LimitArgs;
 

@@ -3,19 +3,18 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
-use lockstep_cluster::spec::address::Address;
-use lockstep_cluster::spec::launch::{Card, Disk, Guest, Launch, Network, Processor, Protection, Root};
-use lockstep_cluster::spec::options::Options;
-use lockstep_cluster::spec::program::Program;
 use lockstep_hypervisor::units;
 use lockstep_machine::machine::cpu::Cpu;
 use lockstep_replication::Settings;
+use lockstep_spec::address::Address;
+use lockstep_spec::launch::{Card, Disk, Guest, Launch, Network, Processor, Protection, Root};
+use lockstep_spec::options::Options;
+use lockstep_spec::program::Program;
 
 use super::networks::NetworkChoiceArgs;
 use super::program::ProgramArgs;
 use super::publish::PublishArgs;
 use super::pull::ContainerImageArgs;
-use crate::guest;
 
 /// The name of a VM, if its user does not say.
 pub(in crate::cli) const DEFAULT_NAME: &str = "lockstep";
@@ -198,11 +197,12 @@ pub(in crate::cli) fn guest(
     program: &Program,
     words: &[String],
 ) -> anyhow::Result<Guest> {
-    let is_file = |name: &&str| guest::find(name).is_none() && (name.contains(['/', '.']) || Path::new(name).is_file());
+    let is_file =
+        |name: &&str| lockstep_guests::find(name).is_none() && (name.contains(['/', '.']) || Path::new(name).is_file());
     Ok(match (root, name) {
         (root, _) if program.kernel.is_some() => Guest::Stock { root },
         (Some(root), _) => {
-            let kernel = name.filter(|name| guest::find(name).is_none()).map(PathBuf::from);
+            let kernel = name.filter(|name| lockstep_guests::find(name).is_none()).map(PathBuf::from);
             Guest::Linux { root: Root::File(root), kernel }
         }
         (None, None) if words.first().is_some_and(|word| !word.contains('=')) => {

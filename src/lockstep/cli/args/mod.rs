@@ -24,7 +24,7 @@ pub mod protection;
 pub mod publish;
 pub mod pull;
 pub mod recording;
-#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+#[cfg(feature = "cluster")]
 pub(super) mod schedule;
 pub mod secrets;
 pub mod settings;

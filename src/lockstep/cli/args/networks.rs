@@ -1,8 +1,8 @@
 //! Docker's options for the networks of a VM.
 
 use anyhow::{bail, ensure};
-use lockstep_cluster::spec::launch::NetworkChoice;
 use lockstep_hypervisor::net::user::membership::{Networks, check_alias, check_network};
+use lockstep_spec::launch::NetworkChoice;
 
 use super::pull::IMAGE;
 
@@ -56,11 +56,6 @@ pub struct NetworkChoiceArgs {
 impl NetworkChoiceArgs {
     pub(in crate::cli) fn is_given(&self) -> bool {
         !self.network.is_empty()
-    }
-
-    /// Whether the user wants no network card.
-    pub fn is_offline(&self) -> bool {
-        self.network.contains(&Choice::None)
     }
 
     /// Whether a network between VMs is named.

@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use lockstep_cluster::spec::boot::{check_host_name, signal_number};
-use lockstep_cluster::spec::mounts::{Directory, FileAccess, WrittenMount};
-use lockstep_cluster::spec::options::Options;
-use lockstep_cluster::spec::program::{Sysctl, Ulimit, Variable};
-use lockstep_cluster::spec::vm::VmSettings;
 use lockstep_hypervisor::host::pair_settings::PairSettings;
 use lockstep_hypervisor::units;
 use lockstep_machine::machine::system_calls::CallNames;
 use lockstep_machine::stock::MAX_CPUS;
+use lockstep_spec::boot::{check_host_name, signal_number};
+use lockstep_spec::mounts::{Directory, FileAccess, WrittenMount};
+use lockstep_spec::options::Options;
+use lockstep_spec::program::{Sysctl, Ulimit, Variable};
+use lockstep_spec::vm::VmSettings;
 
 use super::env_file;
 use super::health::HealthArgs;

@@ -101,7 +101,7 @@ pub fn pull(store: &Store, name: &Reference) -> anyhow::Result<Pulled> {
 }
 
 /// The same without the progress.
-#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+#[cfg(feature = "cluster")]
 pub fn pull_quietly(store: &Store, name: &Reference) -> anyhow::Result<Pulled> {
     #[cfg(feature = "registry")]
     return lockstep_image::registry::pull(store, name, &|progress| {

@@ -5,12 +5,13 @@ use std::process::ExitCode;
 
 use anyhow::ensure;
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_cluster::snapshots::Owner;
-use lockstep_cluster::snapshots::schedules::{self, Change, Omitted};
-use lockstep_cluster::spec::launch::Unset;
+use lockstep_backup::schedules;
+use lockstep_backup::schedules::{Change, Omitted};
+use lockstep_backup::snapshots::Owner;
 use lockstep_cluster::state::reader;
 use lockstep_compose::schedule::{Keep, ScheduleSettings, Timing};
 use lockstep_hypervisor::process::runtime;
+use lockstep_spec::launch::Unset;
 
 /// A VM's schedule of snapshots.
 #[derive(Clone, Debug, Default, PartialEq, clap::Args)]

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use lockstep_cluster::operations::networks::local::Joined;
+use lockstep_operations::networks::local::Joined;
 
 use super::http::HttpArgs;
 use super::keep::{KeepArgs, Keeping};

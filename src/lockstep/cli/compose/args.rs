@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_cluster::compose::DataChoice;
 use lockstep_cluster::local_system::invocation::Invocation;
-use lockstep_cluster::spec::boot::signal_number;
 use lockstep_hypervisor::units;
+use lockstep_project::DataChoice;
+use lockstep_spec::boot::signal_number;
 
 use crate::cli::args::own_cluster::default_arbiter;
 use crate::cli::args::pull::Policy;

@@ -5,9 +5,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::ensure;
-use lockstep_cluster::compose::Stack;
-use lockstep_cluster::operations::logs::show::Showing;
 use lockstep_hypervisor::process::{self, signalled};
+use lockstep_operations::logs::show::Showing;
+use lockstep_project::Stack;
 
 use super::args::UpArgs;
 

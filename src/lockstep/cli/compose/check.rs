@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use lockstep_cluster::compose::verdict::{Judged, judge};
 use lockstep_compose::Source;
+use lockstep_service::compatibility::{Judged, judge};
 
 use crate::cli::print;
 

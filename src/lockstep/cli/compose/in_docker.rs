@@ -3,11 +3,11 @@
 use std::ffi::OsString;
 
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_cluster::compose::FirstUp;
-use lockstep_cluster::compose::engines::run_in_docker;
-use lockstep_cluster::compose::images::Images;
-use lockstep_cluster::compose::up::one_off::OneOff;
 use lockstep_compose::Project;
+use lockstep_project::FirstUp;
+use lockstep_project::engines::run_in_docker;
+use lockstep_project::up::one_off::OneOff;
+use lockstep_service::images::Images;
 
 use super::args::Command;
 use super::one_off::aside;

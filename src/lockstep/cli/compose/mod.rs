@@ -13,16 +13,19 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_cluster::compose::images::Images;
-use lockstep_cluster::compose::listing::{Listed, State};
-use lockstep_cluster::compose::moving::{FromDocker, Moves, serve_as_courier, to_docker};
-use lockstep_cluster::compose::up::{Plan, Up};
-use lockstep_cluster::compose::{Down, Stack, check, describe_copies, engines, lone, verdict, warnings};
 use lockstep_cluster::local_system::invocation::COMPOSE;
-use lockstep_cluster::operations::logs::show::Showing;
 use lockstep_compose::{Project, PullPolicy, Service, Source};
 use lockstep_hypervisor::process::{runtime, signalled};
 use lockstep_machine::os::clock::wall_clock_ns;
+use lockstep_operations::logs::show::Showing;
+use lockstep_operations::lone;
+use lockstep_project::listing::{Listed, State};
+use lockstep_project::moving::{FromDocker, Moves, serve_as_courier, to_docker};
+use lockstep_project::up::{Plan, Up};
+use lockstep_project::{Down, Stack, describe_copies, engines};
+use lockstep_service::compatibility;
+use lockstep_service::images::Images;
+use lockstep_service::settings::check::{check, warnings};
 
 pub use self::args::ComposeArgs;
 use self::args::{Command, UpArgs};
@@ -336,7 +339,10 @@ pub fn run(args: ComposeArgs) -> anyhow::Result<ExitCode> {
     let (project, services) = (project(&args)?, args.command.services());
     if let Command::Config { .. } = args.command {
         check(&project, project.services.values())?;
-        warnings(&project)?.iter().chain(&verdict::warnings(&project)).for_each(|warning| note!("warning: {warning}"));
+        warnings(&project)?
+            .iter()
+            .chain(&compatibility::warnings(&project))
+            .for_each(|warning| note!("warning: {warning}"));
     }
     if let Command::Config { services: false, volumes: false, directories: false, images: false, .. } = args.command {
         describe_copies(&project).iter().for_each(|copy| note!("{copy}"));

@@ -6,12 +6,12 @@ use std::process::ExitCode;
 
 use anyhow::ensure;
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_cluster::compose::images::Images;
-use lockstep_cluster::compose::up::one_off::{OneOff, Place, Run};
-use lockstep_cluster::compose::{FirstUp, Stack};
 use lockstep_compose::Project;
 use lockstep_hypervisor::process::runtime;
 use lockstep_machine::os::clock::wall_clock_ns;
+use lockstep_project::up::one_off::{OneOff, Place, Run};
+use lockstep_project::{FirstUp, Stack};
+use lockstep_service::images::Images;
 use nix::unistd::dup2_stdout;
 
 use super::args::RunArgs;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use indicatif::{DecimalBytes, HumanDuration};
-use lockstep_cluster::compose::processes::Process;
-use lockstep_cluster::compose::used_images::UsedImage;
+use lockstep_project::processes::Process;
+use lockstep_project::used_images::UsedImage;
 
 use crate::cli::tables::Table;
 

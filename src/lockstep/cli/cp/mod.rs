@@ -1,12 +1,6 @@
 //! `lockstep cp`: copies files between this host and a VM, as a [tree](lockstep_abi::exec::tree).
 
-mod archive;
-mod dropped;
-mod extract;
-mod links;
-mod pack;
-mod released;
-mod stream;
+mod old_guests;
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, BufWriter, Read, Write};
@@ -20,9 +14,10 @@ use lockstep_hypervisor::console::exec::client::Output;
 use lockstep_hypervisor::output;
 use lockstep_hypervisor::process::runtime;
 use lockstep_machine::machine::interface::Stream;
+use lockstep_tree::cp::stream::Keeps;
+use lockstep_tree::cp::{archive, extract, pack};
 use tokio::sync::mpsc;
 
-use self::stream::Keeps;
 use super::args::hosts::{Hosts, LookupArgs};
 use super::exec::in_guest::{self, Container, PatienceArgs, Request};
 
@@ -102,7 +97,7 @@ impl CopyArgs {
         let ((from, source), (_, destination)) = (split(&self.source), split(&self.destination));
         let (name, keeps_owners, follows) = (name_of(source), self.archive, self.follow_link);
         let here = |path: &[u8]| (path != b"-").then(|| PathBuf::from(OsStr::from_bytes(path)));
-        let keeps = Keeps { owners: keeps_owners, extended: !runtime()?.block_on(released::has_old_kernel(hosts)) };
+        let keeps = Keeps { owners: keeps_owners, extended: !runtime()?.block_on(old_guests::has_old_kernel(hosts)) };
         if !keeps.extended {
             note!(
                 "until this guest boots with release 0.6, a copy drops hard links and extended attributes, and is not flushed"

@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use lockstep_hypervisor::units;
+use lockstep_testbed::load::counting::{Account, Counting};
+use lockstep_testbed::load::redis_benchmark::RedisBenchmark;
+use lockstep_testbed::pair::{Pair, Vm, hear};
+use lockstep_testbed::process::{Process, program};
+use lockstep_testbed::site::{GUEST, SERVER, Site, Visit};
+use lockstep_testbed::statistics::{largest, median};
+use lockstep_testbed::{LOOK_EVERY, PATIENCE};
 use nix::sys::signal::Signal;
 
 use super::tell;
-use crate::bench::statistics::{largest, median};
-use crate::testbed::load::counting::{Account, Counting};
-use crate::testbed::load::redis_benchmark::RedisBenchmark;
-use crate::testbed::pair::{Pair, Vm, hear};
-use crate::testbed::process::{Process, program};
-use crate::testbed::site::{GUEST, SERVER, Site, Visit};
-use crate::testbed::{LOOK_EVERY, PATIENCE};
 
 /// Options of the network demo.
 #[derive(Clone, Debug, clap::Args)]

@@ -10,14 +10,14 @@ pub(super) fn findings() -> impl Iterator<Item = Finding> {
     let rules = Command::new("iptables").arg("--list-rules").output().map(|it| it.stdout).unwrap_or_default();
     let mitigation = std::fs::read_to_string("/sys/devices/system/cpu/vulnerabilities/spec_store_bypass");
     let all = [ports(&String::from_utf8_lossy(&rules)), store_bypass(&mitigation.unwrap_or_default()), file_size()];
-    #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+    #[cfg(feature = "cluster")]
     let all = [&all[..], &membership()].concat();
     all.into_iter().flatten()
 }
 
-#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+#[cfg(feature = "cluster")]
 fn membership() -> [Option<Finding>; 2] {
-    use lockstep_cluster::membership::{check_unit, obstacle};
+    use lockstep_agent::membership::{check_unit, obstacle};
     [
         obstacle().map(|(name, why)| Finding::failed("cluster", format!("{name}: {why}"), "See docs/guide/hosts.md.")),
         check_unit().err().map(|error| Finding::warning("unit", error.to_string(), "Only a cluster needs a unit.")),

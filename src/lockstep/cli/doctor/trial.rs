@@ -2,11 +2,11 @@
 
 use lockstep_cluster::local_system::trials::Trials;
 use lockstep_machine::machine::Backend;
+use lockstep_testbed::PATIENCE;
+use lockstep_testbed::pair::{Host, Vm, hear, words};
+use lockstep_testbed::process::Process;
 
 use super::Finding;
-use crate::testbed::PATIENCE;
-use crate::testbed::pair::{Host, Vm, hear, words};
-use crate::testbed::process::Process;
 use crate::trial::{self, ROUNDS, Verdict, program};
 
 /// What to do about a trial that fails.

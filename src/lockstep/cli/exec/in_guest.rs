@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use lockstep_abi::exec::field;
-use lockstep_cluster::admin::lookup::Access;
+use lockstep_admin::lookup::Access;
 use lockstep_hypervisor::console::exec::client::{ExecError, Input, Output, Process, Wishes};
 use lockstep_hypervisor::console::terminal::{self, RawMode};
 use lockstep_hypervisor::output::wait::Wait;

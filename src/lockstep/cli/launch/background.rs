@@ -13,7 +13,7 @@ use std::os::unix::fs::fchown;
 use std::path::PathBuf;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-use lockstep_cluster::admin::lookup::runs_directory;
+use lockstep_admin::lookup::runs_directory;
 use lockstep_cluster::local_system::runs::{Record, RunDirectory};
 use lockstep_machine::os::clock::wall_clock_ns;
 use nix::sys::signal::{self, SigHandler, SigSet, Signal};

@@ -6,10 +6,6 @@ use std::sync::Arc;
 use anyhow::Context;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::local_system::ports;
-use lockstep_cluster::operations::volumes::growth::growing;
-use lockstep_cluster::spec::address::Address;
-use lockstep_cluster::spec::launch::{Disk, Launch};
-use lockstep_cluster::spec::mounts::NamedVolume;
 use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::disk::port::DiskPort;
 use lockstep_hypervisor::disk::spec::DiskSpec;
@@ -17,6 +13,10 @@ use lockstep_hypervisor::net::port::Port;
 use lockstep_hypervisor::net::spec::NetSpec;
 use lockstep_hypervisor::net::user::publish::Ports;
 use lockstep_hypervisor::process::raise_descriptor_limit;
+use lockstep_operations::volumes::growth::growing;
+use lockstep_spec::address::Address;
+use lockstep_spec::launch::{Disk, Launch};
+use lockstep_spec::mounts::NamedVolume;
 
 use crate::cli::args::own_cluster::volume_arbiter;
 

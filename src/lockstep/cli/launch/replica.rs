@@ -5,14 +5,13 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
+use lockstep_agent::process_table::MANAGED_VARIABLE;
+use lockstep_agent::replica_signals::ManagedReplica;
 use lockstep_arbiter::Opened;
 use lockstep_arbiter::zookeeper::Sessions;
-use lockstep_cluster::agent::process_table::MANAGED_VARIABLE;
-use lockstep_cluster::agent::replica_signals::ManagedReplica;
 use lockstep_cluster::local_system::process::Process;
 use lockstep_cluster::records::Replica;
 use lockstep_cluster::records::replica_entry::{Entry, Listed, reachable};
-use lockstep_cluster::spec::address::Address;
 use lockstep_hypervisor::console::buffer::ConsoleBuffer;
 use lockstep_hypervisor::console::server;
 use lockstep_hypervisor::console::stored::{self, Storing};
@@ -35,6 +34,7 @@ use lockstep_os::priority::set_realtime_priority;
 use lockstep_os::task::{self, Runtime};
 use lockstep_replication::phase::Phase;
 use lockstep_replication::{Identity, Settings, StopReason};
+use lockstep_spec::address::Address;
 use lockstep_transport::{Listener, Service};
 
 use crate::cli::args::http::HttpArgs;
@@ -131,9 +131,9 @@ impl PairArgs {
         advice.extend(plugged.0.as_ref().map(|_| NET_OPTION));
         advice.extend(plugged.1.as_ref().map(|_| " --disk SPEC"));
         if let (Some(port), Some(sessions)) = (&plugged.0, &sessions) {
-            port.set_directory(lockstep_cluster::operations::networks::directory(vm, sessions.clone()));
-            #[cfg(feature = "arbiter")]
-            port.set_docker_api(lockstep_cluster::docker_api::server(vm, sessions.clone()));
+            port.set_directory(lockstep_operations::networks::directory(vm, sessions.clone()));
+            #[cfg(feature = "cluster")]
+            port.set_docker_api(lockstep_docker::api::server(vm, sessions.clone()));
         }
         let entry = sessions.map(|sessions| {
             let [control, channel] = addresses;

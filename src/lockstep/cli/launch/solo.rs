@@ -6,10 +6,6 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::Context;
-use lockstep_cluster::operations::networks::local::{self, Joined};
-use lockstep_cluster::operations::volumes;
-use lockstep_cluster::spec::boot::Unkept;
-use lockstep_cluster::spec::launch::{BootedBy, Card, Disk, Launch};
 use lockstep_hypervisor::console::buffer::ConsoleBuffer;
 use lockstep_hypervisor::console::client::Client;
 use lockstep_hypervisor::console::server;
@@ -28,8 +24,13 @@ use lockstep_machine::any::AnyMachine;
 use lockstep_machine::log::file::LogReader;
 use lockstep_machine::machine::interface::EndReason;
 use lockstep_machine::machine::{Tracking, root_image};
+use lockstep_operations::networks::local;
+use lockstep_operations::networks::local::Joined;
+use lockstep_operations::volumes;
 use lockstep_os::priority::set_realtime_priority;
 use lockstep_os::task;
+use lockstep_spec::boot::Unkept;
+use lockstep_spec::launch::{BootedBy, Card, Disk, Launch};
 use lockstep_transport::Service;
 
 use super::background;

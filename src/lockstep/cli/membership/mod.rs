@@ -9,9 +9,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::ensure;
-use lockstep_cluster::health::notifications::notifier;
-use lockstep_cluster::membership::join::{self, Newcomer};
-use lockstep_cluster::membership::{self, remove};
+use lockstep_agent::membership;
+use lockstep_agent::membership::join::Newcomer;
+use lockstep_agent::membership::{join, remove};
+use lockstep_health::notifications::notifier;
 use lockstep_hypervisor::units;
 
 use super::print;
@@ -200,7 +201,7 @@ pub fn run(args: ClusterCommandArgs) -> anyhow::Result<ExitCode> {
             membership::start(foreground)?;
         }
         ClusterCommand::Readdress { changes } => membership::readdress::run(&changes)?,
-        ClusterCommand::Upgrade { published_ports } => lockstep_cluster::admin::upgrade::run(published_ports)?,
+        ClusterCommand::Upgrade { published_ports } => lockstep_admin::upgrade::run(published_ports)?,
         ClusterCommand::Status { json, check } => return status::run(json, check),
         ClusterCommand::Notify(args) => return notify::run(args),
         ClusterCommand::Notifier { test: true } => notifier::test()?,

@@ -4,8 +4,8 @@ use std::io::{BufRead, Read};
 use std::process::ExitCode;
 
 use anyhow::Context;
-use lockstep_cluster::health::notifications::setup::{Change, Setup};
-use lockstep_cluster::health::notifications::{Format, SecretUrl};
+use lockstep_health::notifications::setup::{Change, Setup};
+use lockstep_health::notifications::{Format, SecretUrl};
 use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::units;
 

@@ -3,7 +3,8 @@
 use std::io::{IsTerminal, stdin};
 
 use anyhow::ensure;
-use lockstep_cluster::membership::recover::{self, Operator};
+use lockstep_agent::membership::recover;
+use lockstep_agent::membership::recover::Operator;
 
 use crate::cli::print;
 

@@ -4,15 +4,15 @@ use std::fmt::Write;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use lockstep_cluster::health::headline::{Detail, Headline};
-use lockstep_cluster::health::{
+use lockstep_cluster::state::Vm;
+use lockstep_health::headline::{Detail, Headline};
+use lockstep_health::{
     Assessment, Finding, MachineState, Observation, Severity, Subject, assess, brief, observe_own_cluster,
 };
-use lockstep_cluster::spec::launch::Protection;
-use lockstep_cluster::spec::protection::Quorum;
-use lockstep_cluster::state::Vm;
 use lockstep_hypervisor::output::visible;
 use lockstep_hypervisor::process::runtime;
+use lockstep_spec::launch::Protection;
+use lockstep_spec::protection::Quorum;
 use lockstep_transport::roster::{Kind, Roster};
 use serde::Serialize;
 use serde_json::json;

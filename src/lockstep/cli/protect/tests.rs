@@ -4,9 +4,8 @@ use std::io::Write;
 use std::os::fd::AsRawFd;
 
 use clap::{Args, Command, FromArgMatches};
-use lockstep_cluster::spec::launch::{Handover, Launch, Start};
-use lockstep_cluster::spec::program::Program;
-use lockstep_cluster::spec::{self, LinkKind};
+use lockstep_spec::LinkKind;
+use lockstep_spec::launch::{Handover, Launch, Start};
 
 use super::*;
 use crate::cli::primary::PrimaryArgs;
@@ -82,7 +81,7 @@ fn networks_stay_until_others_are_named() {
     let card = |update: &str| after(&[first, update]).unwrap().net.unwrap();
     assert!(card("--user 7").settings.ends_with(",network=a+y,network=b+x+y"));
     assert_eq!(Vec::from_iter(card("--network c").membership().unwrap().networks.into_keys()), ["c"]);
-    assert_eq!(card("--network bridge"), spec::Card::user());
+    assert_eq!(card("--network bridge"), lockstep_spec::Card::user());
     assert!(after(&["--guest idle --network a"]).is_err());
 }
 
@@ -160,7 +159,7 @@ fn the_words_for_another_release_mean_the_same_launch() {
         "--guest /guest.elf",
     ] {
         let spec = after(&[command]).unwrap();
-        let needs_tap = |card: &spec::Card| matches!(card.link(), LinkKind::Bridge | LinkKind::Routed(_));
+        let needs_tap = |card: &lockstep_spec::Card| matches!(card.link(), LinkKind::Bridge | LinkKind::Routed(_));
         let tap = spec.net.as_ref().is_some_and(needs_tap).then_some("own");
         let handover = Handover { vm: "vm", spec: &spec, tap, start: Start::Boot { shared: Some(Cpu::HIGHEST) } };
         let own = "primary --name vm --arbiter zk://h".split(' ').map(String::from);
@@ -174,7 +173,7 @@ fn the_words_for_another_release_mean_the_same_launch() {
 #[test]
 fn each_setting_of_a_program_is_an_option_of_its_name() {
     let primary = PrimaryArgs::augment_args(Command::new("primary"));
-    for name in Program::setting_names() {
+    for name in lockstep_spec::options::Options::independent_names() {
         assert!(primary.get_arguments().any(|option| option.get_long() == Some(name)), "--{name}");
     }
 }

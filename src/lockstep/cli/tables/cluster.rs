@@ -1,13 +1,12 @@
 //! The tables of hosts and VMs.
 
 use std::process::ExitCode;
-use std::sync::Arc;
 
-use lockstep_cluster::agent::ingress::TRIED_LABEL;
-use lockstep_cluster::health::{Assessment, Observation, Problem, Subject, assess, brief, look_and_assess};
+use lockstep_agent::ingress::TRIED_LABEL;
 use lockstep_cluster::records::Replica;
 use lockstep_cluster::state::replica_status::{Figures, lag, status_of};
 use lockstep_cluster::state::{Condition, HostView, View, Vm};
+use lockstep_health::{Assessment, Observation, Problem, Subject, brief, look_and_assess};
 use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::status::{LogStatus, Role, Status, duration};
 use lockstep_replication::phase::Phase;
@@ -19,7 +18,7 @@ use crate::cli::args::cluster::ClusterArgs;
 pub fn print_once(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     let (Observation { view, figures, .. }, health) = runtime()?.block_on(look_and_assess(&args.arbiter))?;
     let (hosts, usage) = (hosts_table(&view), super::usage::table(&view, &figures));
-    let vms = assessed_vms_table(&view, &figures, &health);
+    let vms = vms_table(&view, &figures, &health);
     crate::cli::print(&format!("{hosts}\n{vms}\n{usage}{}", findings(&health)))?;
     Ok(ExitCode::SUCCESS)
 }
@@ -70,20 +69,8 @@ pub fn backups(vm: &Vm, figures: &Figures, room: Room) -> String {
     or_dash(vm.backups().map(shown).collect::<Vec<_>>().join(", "))
 }
 
-/// Judges by the records and the replicas' answers alone.
-fn assess_figures(view: &View, figures: &Figures) -> Assessment {
-    let mut seen = Observation::default();
-    (seen.view, seen.figures) = (Arc::new(view.clone()), figures.clone());
-    assess(&seen)
-}
-
-/// The table of VMs, as far as the records and the replicas tell.
-pub fn vms_table(view: &View, figures: &Figures) -> Table<10> {
-    assessed_vms_table(view, figures, &assess_figures(view, figures))
-}
-
 /// The table of VMs. `health` is the assessment of this view.
-pub fn assessed_vms_table(view: &View, figures: &Figures, health: &Assessment) -> Table<10> {
+pub fn vms_table(view: &View, figures: &Figures, health: &Assessment) -> Table<10> {
     let mut table = Table::new([
         "VM",
         "STATE",

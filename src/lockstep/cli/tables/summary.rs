@@ -1,7 +1,7 @@
 //! The columns of `docker ps`: a VM's image, its ports, and its uptime or its end.
 
-use lockstep_cluster::admin::lookup::Listing;
-use lockstep_cluster::health::summary::Summary;
+use lockstep_admin::lookup::Listing;
+use lockstep_health::summary::Summary;
 
 use super::Table;
 

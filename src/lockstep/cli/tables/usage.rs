@@ -1,9 +1,9 @@
 //! Shows what a VM uses, and how its program fares.
 
 use indicatif::DecimalBytes;
-use lockstep_cluster::health::Observation;
 use lockstep_cluster::state::replica_status::{Figures, status_of};
 use lockstep_cluster::state::{View, Vm};
+use lockstep_health::Observation;
 use lockstep_hypervisor::status::VolumeUsage;
 
 use super::Table;

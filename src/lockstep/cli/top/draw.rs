@@ -3,9 +3,9 @@
 
 use std::cmp::Reverse;
 
-use lockstep_cluster::health::{Finding, Problem, Severity, Subject, VmHealth, VmState};
 use lockstep_cluster::state::replica_status::{lag, status_of};
 use lockstep_cluster::state::{Condition, Vm};
+use lockstep_health::{Finding, Problem, Severity, Subject, VmHealth, VmState};
 use lockstep_hypervisor::status::duration;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -252,11 +252,12 @@ fn draw_hosts(frame: &mut Frame, screen: &mut Screen, area: Rect) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::screen::tests::{cluster, screen};
-    use super::*;
     use lockstep_hypervisor::status::VolumeStatus;
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
+
+    use super::super::screen::tests::{cluster, screen};
+    use super::*;
 
     fn picture(screen: &mut Screen, width: u16, height: u16) -> Vec<String> {
         let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();

@@ -17,9 +17,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use lockstep_arbiter::zookeeper::Sessions;
-use lockstep_cluster::health::{Observation, observe};
 use lockstep_cluster::state::watcher::{Following, ViewResult};
 use lockstep_cluster::state::{View, reader};
+use lockstep_health::{Observation, observe};
 use lockstep_hypervisor::process::{Signals, runtime};
 use lockstep_hypervisor::units;
 use lockstep_os::task;

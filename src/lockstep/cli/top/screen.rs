@@ -3,9 +3,9 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use lockstep_cluster::health::{Assessment, Observation, assess};
 use lockstep_cluster::state::replica_status::{Figures, lag, status_of};
 use lockstep_cluster::state::{View, Vm};
+use lockstep_health::{Assessment, Observation, assess};
 use lockstep_hypervisor::status::Status;
 use ratatui::crossterm::event::{KeyCode, KeyModifiers};
 use ratatui::widgets::TableState;
@@ -228,12 +228,14 @@ impl Screen {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::*;
     use lockstep_arbiter::Claim;
-    use lockstep_cluster::records::{Host, Replica, VERSION};
+    use lockstep_cluster::records::{Host, Replica};
     use lockstep_cluster::state::HostView;
     use lockstep_hypervisor::status::Role;
     use lockstep_replication::phase::Phase;
+    use lockstep_spec::document::VERSION;
+
+    use super::*;
 
     /// A cluster of five VMs, and the answers of their hosts.
     pub fn cluster() -> (View, Figures) {

@@ -1,7 +1,7 @@
 //! `lockstep volume delete` for a volume of storage nodes.
 
 use anyhow::bail;
-use lockstep_cluster::operations::volumes;
+use lockstep_operations::volumes;
 
 use super::{CatalogueArgs, local};
 

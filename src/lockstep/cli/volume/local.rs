@@ -5,8 +5,8 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 
 use anyhow::{Context, ensure};
-use lockstep_cluster::operations::volumes::Local;
 use lockstep_hypervisor::disk::lock::{self, Hold};
+use lockstep_operations::volumes::Local;
 use lockstep_store::growth::INITIAL_BYTES;
 use serde_json::json;
 

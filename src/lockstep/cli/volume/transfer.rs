@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::ensure;
-use lockstep_cluster::operations::volumes::{least_used, unreachable, wait_for_chain};
 use lockstep_hypervisor::process::signalled;
+use lockstep_operations::volumes::{least_used, unreachable, wait_for_chain};
 use lockstep_store::catalogue::Known;
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::transfer::{Check, Image, Output, Transfer, TransferError};

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use lockstep::agent::reconciler::{Origin, Process as State, Started};
-use lockstep::agent::scheduler::Place;
-use lockstep::agent::state_machine::{
+use lockstep_agent::reconciler::{Origin, Process as State, Started};
+use lockstep_agent::state_machine::{
     Demand, Effect, Health, Input, Look, Reply, Request, Root, Sickness, Slot, Start, Survey,
 };
-use lockstep::arbiter::Claim;
-use lockstep::cluster::placement::Why;
-use lockstep::cluster::state::watcher::Seen;
-use lockstep::cluster::view::{Versioned, View};
+use lockstep_arbiter::Claim;
+use lockstep_cluster::records::placement::Why;
+use lockstep_cluster::scheduling::scheduler::Place;
+use lockstep_cluster::state::watcher::Seen;
+use lockstep_cluster::state::{Versioned, View};
 use support::Random;
 
 use super::{InjectedBug, Part, Proc, ROUND_MS, ROUND_NS, World};

@@ -1,7 +1,7 @@
 //! An operator removes a VM and creates it again, while one of its hosts is away.
 
-use lockstep::cluster::spec::Spec;
-use lockstep::cluster::view::Versioned;
+use lockstep_cluster::state::Versioned;
+use lockstep_spec::Spec;
 
 use super::{InjectedBug, Machine, Part, Proc, World};
 

@@ -1,0 +1,91 @@
+//! Hosts, VMs and events as `--json` and the HTTP API show them.
+
+use lockstep_cluster::records::Replica;
+use lockstep_cluster::scheduling::advice::advice;
+use lockstep_cluster::state::replica_status::{Figures, lag, status_of};
+use lockstep_cluster::state::{HostView, View, Vm};
+use lockstep_hypervisor::host::events::Event;
+use lockstep_spec::Spec;
+use serde_json::{Value, json};
+
+use super::summary::Summary;
+use super::{Assessment, Observation, Subject};
+
+/// A host, for programs.
+pub fn host_json(name: &str, host: &HostView) -> Value {
+    json!({
+        "name": name,
+        "agent": host.record,
+        "runs": host.runs,
+        "protects": host.protects,
+        "guests_mib": host.guests_mib,
+        "cpu": host.cpu,
+    })
+}
+
+/// A VM with its assessment, for programs.
+pub fn assessed_vm_json(seen: &Observation, health: &Assessment, name: &str) -> Value {
+    let (mut json, vm) = (vm_json(&seen.view, name, &seen.view.vms[name], &seen.figures), &health.vms[name]);
+    Summary::of(seen, name).add_to(&mut json);
+    json["state"] = json!(vm.state);
+    json["address"] = json!(seen.addresses.get(name));
+    json["verifies_outputs"] = json!(seen.pairs.get(name).map(|pair| pair.verifies_outputs));
+    json["project"] = json!(super::services::project(&seen.view.vms[name]));
+    json["stopped"] = json!(vm.is_stopped);
+    json["if_lost"] = json!(vm.if_lost);
+    json["findings"] = json!(health.about(Subject::Vm(name.into())).collect::<Vec<_>>());
+    json
+}
+
+/// A VM's records and figures, for programs.
+pub(crate) fn vm_json(view: &View, name: &str, vm: &Vm, figures: &Figures) -> Value {
+    let replica = |replica: &Replica| {
+        json!({
+            "record": replica,
+            "over": vm.is_over(replica),
+            "status": status_of(figures, replica),
+            "unreachable": figures.get(&replica.control).and_then(|answer| answer.as_ref().err()),
+        })
+    };
+    let register = vm.last_winner().map(|claim| {
+        json!({
+            "generation": claim.generation,
+            "process": format!("{:016x}", claim.host),
+            "host": claim.host_name,
+            "shared_with": claim.shared_with.map(|process| format!("{process:016x}")),
+        })
+    });
+    let mut json = json!({
+        "name": name,
+        "condition": vm.condition(),
+        "degraded": vm.degraded_volume().is_some(),
+        "volume": vm.runner().and_then(|replica| replica.volume.as_ref()),
+        "generation": vm.generation(),
+        "runs_on": vm.runner().map(|replica| &replica.host),
+        "backups": vm.backups().map(|replica| &replica.host).collect::<Vec<_>>(),
+        "lag_ns": lag(vm, figures),
+        "machine_log": vm.runner().and_then(|replica| status_of(figures, replica)?.machine_log.as_ref()),
+        "register": register,
+        "placement": vm.placement.as_ref().map(|placement| &placement.is),
+        "advice": advice(view, name),
+        "sides": vm.sides.iter().map(replica).collect::<Vec<_>>(),
+    });
+    set_specs(&mut json, vm, Spec::without_secrets);
+    json
+}
+
+/// Sets the specifications in the object of a VM, as they are `shown`.
+pub fn set_specs(json: &mut Value, vm: &Vm, shown: fn(Spec) -> Spec) {
+    let spec = vm.spec.as_ref().map(|spec| &spec.is);
+    let running = spec.filter(|spec| spec.next_boot.is_some()).map(|spec| Spec { next_boot: None, ..spec.clone() });
+    json["spec"] = json!(spec.map(Spec::at_next_boot).map(shown));
+    json["running_spec"] = json!(running.map(shown));
+    json["previous_spec"] = json!(spec.and_then(Spec::rolled_back).map(shown));
+}
+
+/// An event for programs.
+pub fn event_json(event: &Event) -> Value {
+    let mut line = json!(event);
+    line["text"] = event.to_string().into();
+    line
+}

@@ -1,0 +1,90 @@
+//! Finds the guests that an older release has booted. A guest keeps its kernel through an upgrade, and so its faults.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::join_all;
+use lockstep_cluster::state::{View, Vm};
+use lockstep_hypervisor::status::kernel::Kernel;
+
+use super::versions::PATIENCE;
+
+/// Which release has booted a guest with lockstep's kernel for Linux programs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BootedBy {
+    /// This version, such as `0.6.0`.
+    Version(String),
+    /// One whose kernel names no version.
+    Before06,
+    /// Its replicas are of releases that do not tell.
+    Unreported,
+    /// None of its replicas answers.
+    Unreachable,
+}
+
+/// The numbers of a version such as `0.6.0+ae23b358`, which compare in the order of the releases.
+fn numbers(version: &str) -> Vec<u32> {
+    version.split(['.', '-', '+']).take(3).map_while(|number| number.parse().ok()).collect()
+}
+
+impl BootedBy {
+    /// Its version, as far as that is known.
+    pub fn text(&self) -> Option<&str> {
+        match self {
+            BootedBy::Version(version) => Some(version),
+            BootedBy::Before06 => Some("0.5 or earlier"),
+            BootedBy::Unreported | BootedBy::Unreachable => None,
+        }
+    }
+
+    /// Whether it is older than the version `own`, if that is known.
+    pub fn is_older_than(&self, own: &str) -> Option<bool> {
+        match self {
+            BootedBy::Version(version) => Some(numbers(version) < numbers(own)),
+            BootedBy::Before06 => Some(true),
+            BootedBy::Unreported | BootedBy::Unreachable => None,
+        }
+    }
+}
+
+/// Asks the replicas of all running VMs. Leaves out those that are known to have another kind of kernel.
+pub async fn ask(view: &View) -> BTreeMap<String, BootedBy> {
+    let questions = view.vms.iter().map(async |(name, vm)| Some((name.clone(), ask_replicas(vm).await?)));
+    join_all(Vec::from_iter(questions)).await.into_iter().flatten().collect()
+}
+
+async fn ask_replicas(vm: &Vm) -> Option<BootedBy> {
+    let (runner, mut unknown) = (vm.runner()?, BootedBy::Unreachable);
+    for replica in [runner].into_iter().chain(vm.sides.iter().filter(|side| side.protected && *side != runner)) {
+        let answer = replica.port().details(PATIENCE).await.ok();
+        match answer.map(|(_, details)| details.kernel) {
+            Some(Some(Kernel { is_ours, version })) => {
+                return is_ours.then(|| version.map_or(BootedBy::Before06, BootedBy::Version));
+            }
+            Some(None) if numbers(&replica.program) < numbers("0.6") => unknown = BootedBy::Unreported,
+            // It has no machine yet.
+            Some(None) | None => {}
+        }
+    }
+    let guest = vm.spec.as_ref().and_then(|spec| spec.is.guest.as_ref());
+    guest.is_none_or(|guest| guest.root.is_some() && !guest.is_stock()).then_some(unknown)
+}
+
+/// A line for a guest that may lack the kernel of the version `own`, with the way to get it.
+pub fn advice(view: &View, name: &str, booted_by: &BootedBy, own: &str) -> Option<String> {
+    let finding = match booted_by {
+        BootedBy::Unreachable => return Some(format!("`{name}`: no replica says which release has booted it")),
+        BootedBy::Unreported => "was probably booted by an older release (its replicas are too old to say)".into(),
+        BootedBy::Version(_) | BootedBy::Before06 => {
+            let version = booted_by.text().filter(|_| booted_by.is_older_than(own) == Some(true))?;
+            format!("was booted by an older release ({version}), and still has its kernel")
+        }
+    };
+    let is_managed = view.vms.get(name)?.spec.as_ref().is_some_and(|spec| spec.is.at_next_boot().guest.is_some());
+    let mut agents = view.hosts.values().filter_map(|host| host.record.as_ref());
+    let remedy = match (is_managed, agents.any(|agent| numbers(&agent.program) < numbers(own))) {
+        (false, _) => "To restart it, stop it and boot it by hand with this release".into(),
+        (true, true) => format!("Upgrade all hosts, then restart it: lockstep restart {name}"),
+        (true, false) => format!("Restart it: lockstep restart {name}"),
+    };
+    Some(format!("`{name}` {finding}. {remedy}"))
+}

@@ -1,0 +1,36 @@
+//! What operators do with a cluster's VMs, volumes and networks: one function for each command.
+//!
+//! | module | what is in it |
+//! | --- | --- |
+//! | [`orders`] | writes an order for the agents, and waits for its result |
+//! | [`volumes`] | creates and deletes volumes, and finds the VM that has one |
+//! | [`networks`] | the networks between VMs, and the addresses of their members |
+//! | `roots` | gets root images to this computer, and compares their files |
+//! | [`protect`] | lets the agents manage a VM, or changes its specification |
+//! | [`stop`] | stops a VM |
+//! | `unsaved` | warns of the files that it loses then |
+//! | `services` | starts the services of a shared VM again after a boot |
+//! | [`update`] | boots it again with a new image or setting |
+//! | [`lifecycle`] | the steps that start and remove it |
+//! | [`console_output`] | reads its output from its console |
+//! | [`logs`] | merges its output from the files of all agents |
+//! | [`lone`] | the agent of a machine that is in no cluster |
+#![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
+#![allow(clippy::disallowed_methods, reason = "this crate connects lockstep with the host")]
+
+#[macro_use(note)]
+extern crate lockstep_hypervisor;
+
+pub mod console_output;
+pub mod lifecycle;
+pub mod logs;
+pub mod lone;
+pub mod networks;
+pub mod orders;
+pub mod protect;
+pub mod roots;
+pub mod services;
+pub mod stop;
+pub mod unsaved;
+pub mod update;
+pub mod volumes;

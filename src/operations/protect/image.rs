@@ -1,0 +1,120 @@
+//! The root image of a VM that agents boot: pulls it, adds this computer's files, and sends it to the hosts.
+
+use std::cell::RefCell;
+use std::path::{Path, PathBuf};
+
+use lockstep_cluster::files::images;
+use lockstep_cluster::state::View;
+use lockstep_hypervisor::output::progress_bar;
+use lockstep_image::rewritten;
+use lockstep_image::roots::RootId;
+use lockstep_spec::program::Program;
+use lockstep_spec::root_files::{stashed, warn_of_data_in_memory, with_host_files};
+use lockstep_spec::{Guest, Image, Spec};
+
+use super::{NamedRoot, Request, unchanged};
+
+/// Whether the cluster's state must be read again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Took {
+    NoTime,
+    Long,
+}
+
+impl Request<'_> {
+    /// Sets the image of `spec`. It stays that of the `earlier` one, unless the request names an image or files.
+    pub(super) async fn choose_image(&self, view: &View, earlier: Spec, spec: &mut Spec) -> anyhow::Result<Took> {
+        let (images, images_before) = (spec.disk_images(), earlier.disk_images());
+        let Some(guest @ Guest { root: Some(_), .. }) = &mut spec.guest else { return Ok(Took::NoTime) };
+        if let Some(image) = self.sent.get() {
+            guest.image = Some(image.clone());
+            return Ok(Took::NoTime);
+        }
+        if let Some(NamedRoot::Assembled(file)) = &self.root {
+            let image = Image { id: RootId::of(file)?, origin: None, is_file: false };
+            return self.send_if_changed(view, [&earlier, spec], image, file).await;
+        }
+        let program = guest.program()?;
+        if program.kernel.is_some() {
+            let Some(NamedRoot::Kernel) = self.root else { return Ok(Took::NoTime) };
+            let file = program.pack_kernel(&guest.arguments, spec.memory_mib)?;
+            return self.send(view, Image { id: RootId::of(&file)?, origin: None, is_file: false }, &file).await;
+        }
+        let mounts = program.mounts()?;
+        let covered = program.covered(images)?;
+        // A new volume changes where the image must have the files inside it.
+        let places = |program: &Program, images: usize| {
+            let (mounts, covered) = (program.mounts()?, program.covered(images)?);
+            anyhow::Ok(Vec::from_iter(
+                mounts.host.iter().map(|files| (files.clone(), stashed(files, &mounts, &covered))),
+            ))
+        };
+        let before = places(&earlier.guest.clone().unwrap_or_default().program()?, images_before)?;
+        let has_new_files = !self.mounts.host.is_empty() || places(&program, images)? != before;
+        if self.root.is_none() && !has_new_files {
+            return Ok(Took::NoTime);
+        }
+        let (mut file, origin) = self.base(guest)?;
+        let is_file = origin.is_none() && mounts.host.is_empty();
+        if is_file && !(file.is_file() && std::fs::File::open(&file).is_ok()) {
+            // Only the hosts have it.
+            guest.image = None;
+            return Ok(Took::NoTime);
+        }
+        if program.is_container || !is_file {
+            let (_, files) = lockstep_machine::image::open(&file)?;
+            // Compose has its own warnings.
+            if program.is_container && program.service.is_none() {
+                warn_of_data_in_memory(&files, &mounts, &covered)?;
+            }
+            // A VM that has the pulled image itself keeps it, since a new image would boot it again.
+            let has_it =
+                |file| RootId::of(file).ok() == earlier.guest.as_ref().and_then(|it| Some(it.image.as_ref()?.id));
+            if !mounts.host.is_empty() || (!is_file && rewritten::is_worthwhile(&files) && !has_it(&file)) {
+                file = with_host_files(files, &mounts, &covered)?;
+            }
+        }
+        self.send_if_changed(view, [&earlier, spec], Image { id: RootId::of(&file)?, origin, is_file }, &file).await
+    }
+
+    /// The same as [`send`](Self::send), but the first specification's image may do for the second.
+    async fn send_if_changed(&self, view: &View, specs: [&Spec; 2], image: Image, file: &Path) -> anyhow::Result<Took> {
+        let (image, file) = unchanged::earlier_image(view, specs, &image, file).await.unwrap_or((image, file.into()));
+        self.send(view, image, &file).await
+    }
+
+    /// Sends the image that the next attempt uses.
+    async fn send(&self, view: &View, image: Image, file: &Path) -> anyhow::Result<Took> {
+        send(view, &image, file).await?;
+        let _ = self.sent.set(image);
+        Ok(Took::Long)
+    }
+
+    /// The guest's root image without files of `-v`, and the container image that it is made of.
+    fn base(&self, guest: &Guest) -> anyhow::Result<(PathBuf, Option<String>)> {
+        let name = match (&self.root, guest.image.as_ref().and_then(|image| image.origin.as_ref())) {
+            (Some(NamedRoot::Container(name)), _) => name.clone(),
+            (None, Some(origin)) => origin.parse()?,
+            (Some(NamedRoot::File | NamedRoot::Kernel | NamedRoot::Assembled(_)), _) | (None, None) => {
+                return Ok((guest.root.clone().unwrap_or_default().into(), None));
+            }
+        };
+        let (pulled, file) = self.change.pull(&name)?;
+        Ok((file, pulled.pinned().map(|name| name.to_string())))
+    }
+}
+
+/// Sends an image to the hosts, and shows the progress.
+pub async fn send(view: &View, image: &Image, file: &Path) -> anyhow::Result<()> {
+    let (bar, receiver) = (progress_bar(image.id.bytes), RefCell::new(String::new()));
+    let progress = |host: &str, at| {
+        if receiver.replace(host.into()) != host {
+            bar.suspend(|| note!("sending the image to {host} ({})", indicatif::HumanBytes(image.id.bytes)));
+            bar.reset();
+        }
+        bar.set_position(at);
+    };
+    let sent = images::send(view, file, image.id, image.is_file, progress).await;
+    bar.finish_and_clear();
+    sent
+}

@@ -1,0 +1,293 @@
+//! Lets the agents manage a VM, or changes its specification: checks a request against the cluster, gets the image and
+//! the volumes ready, and writes the record.
+
+mod bootable;
+mod by_hand;
+mod conflicts;
+mod defaults;
+mod found;
+mod image;
+mod modes;
+pub mod saved;
+mod unchanged;
+
+use std::path::PathBuf;
+use std::sync::OnceLock;
+
+use anyhow::{Context, ensure};
+use futures_util::future::LocalBoxFuture;
+use lockstep_cluster::scheduling::features;
+use lockstep_cluster::scheduling::features::Feature;
+use lockstep_cluster::state::View;
+use lockstep_cluster::state::writer::Written;
+use lockstep_image::reference::Reference;
+use lockstep_image::store::Pulled;
+use lockstep_replication::Method;
+use lockstep_spec::document::{Document, MAX_BYTES};
+use lockstep_spec::launch::{Amendment, Disk, Guest, Root};
+use lockstep_spec::mounts::Mounts;
+use lockstep_spec::root_files::warn_of_data_in_memory_for;
+use lockstep_spec::{Card, Image, RestartPolicy, Spec};
+
+pub use self::defaults::is_too_small_for_logs;
+use self::found::Found;
+pub use self::image::send;
+use self::modes::Records;
+use super::networks::{Reading, readmit};
+use super::orders::Managed;
+use super::stop::end_restores;
+use super::volumes;
+
+/// The bytes of the record of the networks, and the version that they replace.
+type NetworksRecord = Option<(Vec<u8>, Option<i32>)>;
+
+/// Turns a VM's specification into the one that its owner wants.
+pub trait Change {
+    /// Changes the specification. It is called again if another writer was faster.
+    fn apply(&self, spec: &mut Spec) -> anyhow::Result<()>;
+
+    /// Gets a container image to this computer, and returns it with the path of its root image.
+    fn pull(&self, name: &Reference) -> anyhow::Result<(Pulled, PathBuf)>;
+}
+
+/// Saves a VM's data before a change can harm them.
+pub trait BeforeWrite {
+    /// The record of `vm` is about to get the `wanted` settings. `boots`: the VM exists, and they take a boot.
+    fn before_write<'a>(&'a self, view: &'a View, vm: &'a str, wanted: &'a Spec, boots: bool)
+    -> LocalBoxFuture<'a, ()>;
+}
+
+/// When a change takes effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// At once, or at the next boot if it needs one. A new VM boots.
+    Change,
+    /// The VM has ended or was lost, and boots again.
+    BootAnew,
+    /// [`update`](crate::update) boots the VM right afterwards.
+    Update,
+    /// The same, and the change applies to the [previous](Spec::previous) settings.
+    Rollback,
+    /// The VM is new, and does not boot yet. So its new volumes are not awaited: see [`Request::new_volumes`].
+    Create,
+    /// As [`Change`](Self::Change), but the VM may also get or lose its log at its next boot.
+    NextBoot,
+}
+
+/// A root image that a change names.
+#[derive(Clone, Debug)]
+pub enum NamedRoot {
+    /// A container image.
+    Container(Reference),
+    /// The file [`Guest::root`](lockstep_spec::Guest::root).
+    File,
+    /// An image of this computer's stock kernel and initrd.
+    Kernel,
+    /// This file of this computer, which has all that the guest needs.
+    Assembled(PathBuf),
+}
+
+/// A change of a VM. The public fields repeat what the change names, where that matters even if it stays the same.
+pub struct Request<'a> {
+    /// The VM's name.
+    pub vm: &'a str,
+    /// When the change takes effect.
+    pub mode: Mode,
+    change: &'a dyn Change,
+    /// The root image. It is read and sent to the hosts anew.
+    pub root: Option<NamedRoot>,
+    /// The volumes, which are created if need be, and the host's files, which are read anew.
+    pub mounts: Mounts,
+    /// The method of protection. It decides whether a new VM can have a log.
+    pub method: Option<Method>,
+    /// The disk. So does this.
+    pub disk: Option<&'a str>,
+    /// The restart policy, which all agents must know.
+    pub restart_policy: Option<RestartPolicy>,
+    /// The host of the primary.
+    pub primary: Option<&'a str>,
+    /// The host of the backup.
+    pub backup: Option<&'a str>,
+    /// The image that the hosts have got in an earlier attempt.
+    sent: OnceLock<Image>,
+    new_volumes: OnceLock<Vec<String>>,
+    safeguard: Option<&'a dyn BeforeWrite>,
+}
+
+impl<'a> Request<'a> {
+    /// A change of the VM with this name.
+    pub fn new(vm: &'a str, mode: Mode, change: &'a dyn Change) -> Self {
+        let (root, mounts, method, disk, restart_policy, primary, backup, sent, new_volumes, safeguard) =
+            Default::default();
+        Request {
+            vm,
+            mode,
+            change,
+            root,
+            mounts,
+            method,
+            disk,
+            restart_policy,
+            primary,
+            backup,
+            sent,
+            new_volumes,
+            safeguard,
+        }
+    }
+
+    /// After a write with [`Mode::Create`], the volumes whose copies the caller must wait for before the VM boots.
+    pub fn new_volumes(self) -> Vec<String> {
+        self.new_volumes.into_inner().unwrap_or_default()
+    }
+
+    /// The same request, with a snapshot before it lets a new image boot.
+    pub fn guarded_by(self, safeguard: Option<&'a impl BeforeWrite>) -> Self {
+        Request { safeguard: safeguard.map(|it| it as _), ..self }
+    }
+
+    /// The same for a `change` that applies this amendment.
+    pub fn amending(vm: &'a str, mode: Mode, change: &'a dyn Change, by: &'a Amendment) -> anyhow::Result<Self> {
+        let root = match &by.guest {
+            Some(Guest::Linux { root: Root::Container(name), .. }) => Some(NamedRoot::Container(name.parse()?)),
+            Some(Guest::Linux { .. }) => Some(NamedRoot::File),
+            Some(Guest::Stock { .. }) => Some(NamedRoot::Kernel),
+            Some(Guest::Application(_) | Guest::Elf(_) | Guest::Booted { .. }) | None => None,
+        };
+        Ok(Request {
+            root,
+            mounts: by.options.program.mounts()?,
+            method: by.implied_method(),
+            disk: by.disk.as_ref().map(Disk::spelling),
+            restart_policy: by.restart.and_then(|(_, policy)| policy),
+            primary: by.primary.as_deref(),
+            backup: by.backup.as_deref(),
+            ..Request::new(vm, mode, change)
+        })
+    }
+
+    fn is_update(&self) -> bool {
+        matches!(self.mode, Mode::Update | Mode::Rollback)
+    }
+
+    /// Whether a VM that runs with this specification would have to boot for the change. No record is written.
+    pub async fn needs_boot(&self, managed: &Managed, running: &Spec) -> anyhow::Result<bool> {
+        let mut wanted = running.at_next_boot();
+        self.change.apply(&mut wanted)?;
+        if wanted.net.as_ref().and_then(Card::membership).is_some() {
+            Reading::of(managed).await?.admit(self.vm, &mut wanted)?;
+        }
+        while self.choose_image(&*managed.view()?, running.at_next_boot(), &mut wanted).await? == image::Took::Long {}
+        Ok(running.until_boot_of(&wanted).next_boot.is_some())
+    }
+
+    /// Fails if an agent is too old for a new VM with this change.
+    pub fn check_releases(&self, managed: &Managed) -> anyhow::Result<()> {
+        let mut wanted = Spec::default();
+        self.change.apply(&mut wanted)?;
+        conflicts::check_releases(&*managed.view()?, &wanted)
+    }
+
+    /// Writes the changed specification, unless the VM could not run with it.
+    pub async fn write(&self, managed: &Managed) -> anyhow::Result<Written> {
+        let (view, name) = (managed.view()?, self.vm);
+        let found = Found::of(&view, name).await?;
+        let Some((wanted, networks)) = self.prepare(managed, &found).await? else { return Ok(Written::Overtaken) };
+        let Records { spec, placement } = match self.mode {
+            Mode::Change => modes::change(&found, wanted)?,
+            Mode::NextBoot => modes::next_boot(&found, wanted)?,
+            Mode::Create => modes::create(&found, wanted)?,
+            // The retry would take the generation that the boot needs.
+            Mode::BootAnew if found.retries_restore() => {
+                return end_restores(name, managed, &found.vm).await.map(|()| Written::Overtaken);
+            }
+            Mode::BootAnew => modes::boot_anew(&found, wanted)?,
+            Mode::Update => modes::update(&found, wanted, [self.primary, self.backup]).await?,
+            Mode::Rollback => modes::rollback(&found, wanted, [self.primary, self.backup]).await?,
+        };
+        let spec = spec.with_gateway_label();
+        ensure!(spec.to_bytes().len() <= MAX_BYTES, "the specification of `{name}` is longer than {MAX_BYTES} bytes");
+        if let Some(safeguard) = self.safeguard {
+            let wanted = spec.at_next_boot();
+            // Such an image got its snapshot when it was named, and gets another from the command that boots it.
+            let waits_already = found.running.as_ref().is_some_and(|it| it.at_next_boot().has_same_image(&wanted));
+            if !(self.mode == Mode::Change && waits_already) {
+                safeguard.before_write(&view, name, &wanted, found.needs_boot_for(&wanted)).await;
+            }
+        }
+        // Only a volume that is named now is created: an empty one must not take the place of one that was deleted.
+        let new_volumes = volumes::order_replicated(&managed.arbiter, &self.mounts.named).await?;
+        match self.mode {
+            // A later attempt finds the volumes of the first.
+            Mode::Create => _ = self.new_volumes.set(new_volumes),
+            _ => volumes::wait_for_copies(&managed.arbiter, new_volumes).await?,
+        }
+        let spec = (&spec, found.vm.spec.as_ref().map(|before| before.version));
+        let placement = placement.as_ref().map(|new| (new, found.vm.placement.as_ref().map(|before| before.version)));
+        Ok(managed.writer.specify_with(&view, name, spec, placement, networks).await?)
+    }
+
+    /// Refuses what other VMs have, and gets the image to the hosts, without writing a record. Returns the wanted
+    /// specification.
+    pub async fn rehearse(&self, managed: &Managed) -> anyhow::Result<Spec> {
+        let view = managed.view()?;
+        let earlier = self.earlier(managed, &Found::of(&view, self.vm).await?)?;
+        let mut wanted = earlier.clone();
+        self.change.apply(&mut wanted)?;
+        conflicts::check_network(&view, self.vm, &wanted)?;
+        conflicts::check_releases(&view, &wanted)?;
+        self.choose_image(&view, earlier, &mut wanted).await.map(|_| wanted)
+    }
+
+    /// The settings to which the change applies.
+    fn earlier(&self, managed: &Managed, found: &Found) -> anyhow::Result<Spec> {
+        let spec = match &found.running {
+            Some(running) => running.at_next_boot(),
+            None => Spec { id: Some(getrandom::u32()?), ..self.defaults(found.view, &managed.arbiter) },
+        };
+        if self.mode != Mode::Rollback {
+            return Ok(spec);
+        }
+        spec.rolled_back().with_context(|| format!("`{}` has no previous settings to go back to", self.vm))
+    }
+
+    /// Applies the change, refuses what other VMs have, and gets the image to the hosts. Returns the wanted
+    /// specification, and the record of the networks if that must be written too. `None`: the state is too old by now.
+    async fn prepare(&self, managed: &Managed, found: &Found<'_>) -> anyhow::Result<Option<(Spec, NetworksRecord)>> {
+        let (view, name, running) = (found.view, self.vm, found.running.as_ref());
+        let earlier = self.earlier(managed, found)?;
+        let mut wanted = earlier.clone();
+        self.change.apply(&mut wanted)?;
+        found.by_hand.iter().try_for_each(|by_hand| by_hand.check(name, &wanted))?;
+        if running.is_none() && wanted.log.is_none() && defaults::lacks_hosts_for_a_log(view, &managed.arbiter) {
+            note!("fewer than three hosts run, so `{name}` gets no log: it ends if both its hosts are lost");
+        }
+        conflicts::check_network(view, name, &wanted)?;
+        conflicts::check_releases(view, &wanted)?;
+        let networks = match wanted.net.as_ref().and_then(Card::membership) {
+            Some(_) if found.vm.spec.as_ref().is_some_and(|known| readmit(&known.is, &mut wanted)) => None,
+            Some(_) => Some(Reading::of(managed).await?.admit(name, &mut wanted)?),
+            None => None,
+        };
+        let boots = self.mode == Mode::BootAnew || (self.is_update() && found.needs_boot_for(&wanted));
+        if boots || running.is_none_or(|running| running.at_next_boot().disk != wanted.disk) {
+            self.check_volumes(view, &wanted, &managed.arbiter).await?;
+        }
+        if self.choose_image(view, earlier, &mut wanted).await? == image::Took::Long {
+            return Ok(None);
+        }
+        warn_of_data_in_memory_for(&wanted)?;
+        // Compose names its own key.
+        let is_new = running.is_none() && self.mode != Mode::Create;
+        if is_new && wanted.log.is_none() && !wanted.restart && is_too_small_for_logs(view, &managed.arbiter) {
+            note!(
+                "with fewer than three hosts, `{name}` gets no log, and stays down after a power failure. To have it \
+                 booted again: lockstep protect {name} --restart on-failure"
+            );
+        }
+        if self.restart_policy.is_some() {
+            features::check_all(view, &[Feature::RESTART_POLICIES])?;
+        }
+        Ok(Some((wanted, networks)))
+    }
+}

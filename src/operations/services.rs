@@ -1,0 +1,169 @@
+//! After an operator has booted a shared VM again, starts those of its services that the kernel leaves down because they
+//! have no restart policy.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use lockstep_abi::exec::pod::{self, Phase, Status};
+use lockstep_abi::streams::Health;
+use lockstep_cluster::state::writer::Written;
+use lockstep_cluster::state::{Vm, consoles};
+use lockstep_hypervisor::console::exec::order::Order;
+use lockstep_hypervisor::output::print;
+use lockstep_hypervisor::output::wait::Wait;
+use lockstep_hypervisor::process::signalled;
+use lockstep_hypervisor::status::services::ServiceStatus;
+use lockstep_spec::Spec;
+use lockstep_spec::program::{Container, Program};
+use tokio::time::sleep;
+
+use super::orders::Managed;
+
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+/// A VM that does not answer must still be stopped.
+const TIMEOUT_BEFORE_STOP: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Whether a container is still on its way to a condition. This is the kernel's rule at a boot.
+fn is_awaited(status: &Status<String>, condition: &str) -> bool {
+    match condition {
+        "completed" => !matches!(status.phase, Phase::Created | Phase::Exited),
+        "healthy" => status.phase == Phase::Starting || status.health == Some(Health::Starting),
+        _ => status.phase == Phase::Starting,
+    }
+}
+
+async fn order(managed: &Managed, vm: &str, verb: &str, container: &str) -> anyhow::Result<Vec<Status<String>>> {
+    let hosts = consoles::follow_registered(vm, &managed.arbiter).await?;
+    let answer = Order { verb, container, argument: 0 }.give(Some(vm), hosts, ANSWER_TIMEOUT).await?;
+    answer.lines().map(Status::parse).collect::<Option<_>>().context("its answer is not valid")
+}
+
+/// Changes which containers start at a boot, for all guests of the record alike.
+pub fn marked(mut spec: Spec, change: impl Fn(&mut Vec<String>)) -> Spec {
+    let mut changed = None;
+    for guest in spec.guests_mut() {
+        let Some(mut options) = guest.parsed_options().ok().filter(|it| !it.program.containers.is_empty()) else {
+            continue;
+        };
+        let program = &mut options.program;
+        change(&mut program.started);
+        program.started.sort();
+        program.started.dedup();
+        program.started.clone_from(changed.get_or_insert_with(|| program.started.clone()));
+        guest.options = options.words();
+    }
+    spec
+}
+
+/// Writes such a change. It means nothing to a guest that runs, so it waits for no boot.
+pub async fn mark(managed: &Managed, vm: &str, change: impl Fn(&mut Vec<String>)) -> anyhow::Result<()> {
+    let write = async |managed: &Managed| {
+        let old = managed.specified(vm)?.0;
+        let spec = marked(old.is.clone(), &change);
+        if spec == old.is {
+            return Ok(Written::Done);
+        }
+        Ok(managed.writer.specify(vm, (&spec, Some(old.version)), None).await?)
+    };
+    managed.renewed().await?;
+    managed.write(write).await?;
+    managed.renewed().await
+}
+
+fn program(vm: &Vm) -> Program {
+    vm.spec.as_ref().and_then(|spec| spec.is.guest.as_ref()?.program().ok()).unwrap_or_default()
+}
+
+/// The states of the services that a boot skips. Empty if the VM is down or does not say.
+async fn ask(vm: &Vm, timeout: Duration) -> Vec<ServiceStatus> {
+    let skipped = Vec::from_iter(program(vm).skipped_at_boot().map(|container| container.name.clone()));
+    let Some(runner) = vm.runner().filter(|_| !skipped.is_empty()) else { return Vec::new() };
+    let all = runner.port().details(timeout).await.map(|(_, details)| details.services);
+    all.unwrap_or_default().into_iter().filter(|service| skipped.contains(&service.name)).collect()
+}
+
+/// Before a VM stops: takes the services that have done their job, or `only` this one, off those to start again.
+pub async fn unmark_finished(managed: &Managed, vm: &str, only: Option<&str>) -> anyhow::Result<()> {
+    let state = managed.view()?.vms.get(vm).cloned().unwrap_or_default();
+    let mut finished = ask(&state, TIMEOUT_BEFORE_STOP).await;
+    finished.retain(|it| it.end.is_some() && !it.has_crashed && only.is_none_or(|only| only == it.name));
+    if finished.is_empty() {
+        return Ok(());
+    }
+    mark(managed, vm, |started| started.retain(|name| finished.iter().all(|it| it.name != *name))).await
+}
+
+/// The services that need an order to start after the next boot.
+#[derive(Default)]
+pub struct Interrupted(Vec<Container>);
+
+impl Interrupted {
+    /// Those that run now, or ran when the VM was stopped. If it does not say, those for whose end no other one waits.
+    pub async fn of(vm: &Vm) -> Self {
+        let (program, shown) = (program(vm), ask(vm, ANSWER_TIMEOUT).await);
+        let mut skipped = Vec::from_iter(program.skipped_at_boot().cloned());
+        skipped.retain(|Container { name, .. }| {
+            shown.iter().find(|it| it.name == *name).map_or_else(|| !program.is_job(name), |it| it.is_running)
+        });
+        let was_stopped = vm.has_ended() && vm.placement.as_ref().is_some_and(|it| !it.is.has_crashed());
+        if vm.sides.is_empty() && !was_stopped {
+            for Container { name, .. } in skipped.drain(..) {
+                note!(
+                    "`{name}` has no `restart` policy and may have done its job, so it stays down (lockstep compose \
+                     start {name})"
+                );
+            }
+        }
+        Interrupted(skipped)
+    }
+
+    /// Whether no service has to be started again.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Starts them, if `booted` says that the VM runs again.
+    pub async fn resume(mut self, managed: &Managed, vm: &str, booted: ExitCode) -> anyhow::Result<ExitCode> {
+        if booted != ExitCode::SUCCESS || self.0.is_empty() {
+            return Ok(booted);
+        }
+        let started = tokio::select! {
+            started = self.start_in_order(managed, vm) => started,
+            _ = signalled() => Err(anyhow::anyhow!("interrupted")),
+        };
+        let left = Vec::from_iter(self.0.iter().map(|container| &*container.name)).join(" ");
+        started.with_context(|| format!("`{vm}` runs, but not all its services (lockstep compose start {left})"))?;
+        Ok(booted)
+    }
+
+    async fn start_in_order(&mut self, managed: &Managed, vm: &str) -> anyhow::Result<()> {
+        let mut wait = Wait::default();
+        loop {
+            let all = order(managed, vm, pod::LIST, "").await?;
+            // The VM may have other services now, or have been restored instead of booted.
+            self.0.retain(|own| all.iter().any(|it| it.name == own.name && it.phase == Phase::Created));
+            let Some(first) = self.0.first() else { return Ok(()) };
+            let is_unmet = |(condition, name): (&str, &str)| {
+                self.0.iter().any(|other| other.name == name)
+                    || all.iter().any(|other| other.name == name && is_awaited(other, condition))
+            };
+            let Some(index) = self.0.iter().position(|container| !container.dependencies().any(is_unmet)) else {
+                wait.set(Some(format!("the dependencies of `{}`", first.name)));
+                tokio::select! {
+                    () = sleep(POLL_INTERVAL) => {}
+                    notice = wait.notice() => note!("{notice}"),
+                }
+                continue;
+            };
+            let name = &self.0[index].name;
+            let all = order(managed, vm, pod::START, name).await?;
+            match all.iter().find(|it| it.name == *name && it.phase == Phase::Exited && it.exit_status != 0) {
+                Some(failed) => bail!("`{name}` has exited with status {}", failed.exit_status),
+                None => print(&format!("{vm}: `{name}` has started\n"))?,
+            }
+            self.0.remove(index);
+        }
+    }
+}

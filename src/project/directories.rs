@@ -1,0 +1,264 @@
+//! The volumes that stand for writable directories of the host, or start `from` one. Each appears as a whole copy, once.
+
+use std::collections::BTreeSet;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, anyhow, ensure};
+use indicatif::HumanBytes;
+use lockstep_cluster::local_system::interruptible::on_a_thread;
+use lockstep_compose::{Project, Service};
+use lockstep_hypervisor::files::create_private_directory;
+use lockstep_hypervisor::output::progress_bar;
+use lockstep_image::extended::has_acl;
+use lockstep_machine::os::clock::wall_clock_ns;
+use lockstep_operations::volumes;
+use lockstep_operations::volumes::{least_used, unreachable, wait_for_chain};
+use lockstep_service::names::shown;
+use lockstep_store::catalogue::Known;
+use lockstep_store::chain::storage::BLOCK_BYTES;
+use lockstep_store::growth::INITIAL_BYTES;
+use lockstep_store::transfer::{Check, Image, Transfer};
+use lockstep_tree::contents::Contents;
+
+use super::Stack;
+use super::data_choice::{DataChoice, Decisions};
+use super::inventory::Inventory;
+use super::notices::Notices;
+use super::origin::{Directory, Origin, copied_directories, is_blank};
+
+fn describe_image_copy(shown: &str) -> String {
+    format!("{shown} becomes a copy in the image: later files will not appear until `up` or `restart` boots a new copy")
+}
+
+/// Names each directory of the host that the services get only as a copy.
+pub fn describe_copies(project: &Project) -> Vec<String> {
+    let in_images = BTreeSet::from_iter(project.services.values().flat_map(copied_directories));
+    let in_images = in_images.into_iter().map(|path| describe_image_copy(&shown(project, path)));
+    Directory::of_services(project, project.services.values())
+        .iter()
+        .map(Directory::describe)
+        .chain(in_images)
+        .collect()
+}
+
+impl Directory<'_> {
+    fn describe(&self) -> String {
+        let Directory { shown, volume, .. } = self;
+        if self.is_seed && !self.path.exists() {
+            return format!("{shown} does not exist, so the volume `{volume}` must: `from` fills only a new one");
+        }
+        if self.is_seed {
+            return format!(
+                "{shown} fills the volume `{volume}` only if that is new: later files will not appear there"
+            );
+        }
+        format!(
+            "{shown} is copied once, into the volume `{volume}`: later files will not appear there, and {shown} itself \
+             is no longer written (lockstep compose cp)"
+        )
+    }
+
+    /// The notice for a directory whose volume has its data already.
+    fn describe_existing(&self) -> String {
+        let Directory { shown, volume, .. } = self;
+        match self.is_seed {
+            true => {
+                format!("{shown} is not copied: the volume `{volume}` exists already, and `from` fills only a new one")
+            }
+            false => format!(
+                "{shown} is not copied: the services use the volume `{volume}` instead, and {shown} itself is not \
+                 written (lockstep compose cp)"
+            ),
+        }
+    }
+
+    /// Whether the volume is still to be filled. A blank one is what `up --no-start` of release 0.7 has left.
+    async fn needs_copy(&self, inventory: &Inventory<'_>) -> bool {
+        let Directory { shown, volume, .. } = self;
+        if !inventory.has(volume) || !self.is_seed {
+            return !inventory.has(volume);
+        }
+        let is_blank = is_blank(&inventory.known, volume).await;
+        is_blank
+            .inspect_err(|error| note!("warning: cannot tell whether {shown} must fill `{volume}`: {error:#}"))
+            .unwrap_or(false)
+    }
+
+    fn warn_of_acl(&self, contents: &Contents) {
+        if let Some(path) = contents.paths().map(|path| self.path.join(path)).find(|path| has_acl(path)) {
+            note!("warning: the copy of {} drops access control lists, such as that of {}", self.shown, path.display());
+        }
+    }
+
+    /// Creates the volume, if possible not on the `full` nodes.
+    async fn copy(&self, stack: &Stack<'_>, known: &Known, full: &[u64]) -> anyhow::Result<()> {
+        let (project, catalogue) = (stack.project, known.newest().catalogue.clone());
+        ensure!(!catalogue.nodes.is_empty(), "there are no storage nodes: start the agents with --store DIR");
+        let (contents, scratch) = (self.contents().await?, volumes::data_directory("compose")?);
+        let (fingerprint, bytes) = (contents.fingerprint, contents.bytes);
+        self.warn_of_acl(&contents);
+        if bytes > 0 {
+            note!("copying {} ({})", self.shown, HumanBytes(bytes));
+        }
+        create_private_directory(&scratch)?;
+        let blank = catalogue.volumes.get(self.volume).map(|volume| volume.size);
+        let sized_by = catalogue.sized.get(self.volume).copied();
+        let given = self.size.map(|size| size.next_multiple_of(BLOCK_BYTES)).max(blank.filter(|_| sized_by.is_some()));
+        let size = given.unwrap_or(contents.room().max(INITIAL_BYTES));
+        let file = on_a_thread(move || {
+            let (file, bar) = (tempfile::tempfile_in(scratch)?, progress_bar(bytes));
+            file.set_len(size)?;
+            let written = contents.write(&file, |bytes| bar.inc(bytes));
+            bar.finish_and_clear();
+            written.map(|()| file)
+        });
+        let file = file.await.map_err(|error| match (error.downcast_ref(), given) {
+            (Some(lockstep_ext4::Error::NoSpace), Some(size)) => {
+                anyhow!("it does not fit into {}: raise the volume's `size`, or remove that", HumanBytes(size))
+            }
+            _ => error,
+        })?;
+        if !self.is_seed {
+            file.write_all_at(&Origin { path: self.path.into(), inner: self.inner.clone() }.to_bytes(project), 0)?;
+        }
+        ensure!(self.contents().await?.fingerprint == fingerprint, "it has changed meanwhile: stop what writes to it");
+
+        if blank.is_some() {
+            ensure!(is_blank(known, self.volume).await?, "a VM has begun to use the volume `{}`", self.volume);
+            volumes::delete(stack.arbiter(), known, self.volume, false).await?;
+        }
+        let image = Image::open(Path::new(&format!("/proc/self/fd/{}", file.as_raw_fd()))).await?;
+        let avoided = [&unreachable(&catalogue).await[..], full].concat();
+        let (nodes, transfer) = (least_used(&catalogue, &avoided), Transfer::begin(known.clone()).await);
+        let written = transfer.write(image, self.volume, &nodes, Check::Content).await;
+        written.and(transfer.end().await)?;
+        let Directory { shown, volume, .. } = self;
+        if let (Some(by), name) = (sized_by, (*volume).to_owned()) {
+            known.change(move |new| Ok(new.catalogue.sized.insert(name.clone(), by))).await?;
+        }
+        match self.path.exists() {
+            true => note!("created the volume `{volume}` as a copy of {shown}"),
+            false => note!("created the volume `{volume}`. It is empty, because {shown} does not exist"),
+        }
+        let remedy = match project.snapshots.as_ref().and_then(|snapshots| snapshots.to.as_ref()) {
+            Some(repository) => format!("Those in {repository} will"),
+            None => "Back up the volume instead: `x-lockstep.snapshots` with `to`, or lockstep compose backup".into(),
+        };
+        note!("from now on, backups of {shown} no longer have the data. {remedy}");
+        if nodes.len() == 1 {
+            note!("there is one storage node: the volume is lost with its disk");
+        }
+        wait_for_chain(known, self.volume).await
+    }
+}
+
+impl Stack<'_> {
+    /// Before the images of these services are made: gives the sizes of the directories in them, and checks the room.
+    pub(super) async fn announce_image_copies(
+        &self,
+        services: &[&Service],
+        notices: &mut Notices,
+    ) -> anyhow::Result<()> {
+        let mounted = BTreeSet::from_iter(services.iter().copied().flat_map(copied_directories));
+        let (mut names, mut sum) = (Vec::new(), 0);
+        for path in mounted {
+            let (shown, own) = (shown(self.project, path), path.clone());
+            let contents = on_a_thread(move || Ok(Contents::of(&own, &[])?)).await;
+            let contents = contents.with_context(|| format!("cannot read {shown}"))?;
+            let sized = format!("{shown} ({})", HumanBytes(contents.bytes));
+            if notices.is_new(&sized) {
+                note!("{}", describe_image_copy(&sized));
+                sum += contents.stored_bytes;
+                names.push(sized);
+            }
+        }
+        // The size of an image is known only when it is made.
+        if let Err(error) = self.check_room_for_images(sum).await {
+            note!("warning: the copy of {} may not fit: {error:#}", names.join(", "));
+        }
+        Ok(())
+    }
+
+    /// Checks the room for all missing volumes before the first is made. Returns the storage nodes that lack it.
+    async fn plan_copies(&self, inventory: &Inventory<'_>, directories: &[&Directory<'_>]) -> anyhow::Result<Vec<u64>> {
+        let (mut names, mut copies) = (Vec::new(), Vec::new());
+        for directory @ Directory { shown, volume, .. } in directories {
+            let is_missing = directory.is_seed && matches!(directory.path.try_exists(), Ok(false));
+            ensure!(!is_missing, "{shown} does not exist, and `from` needs it to fill the new volume `{volume}`");
+            let contents = directory.contents().await.with_context(|| format!("cannot copy {shown} into a volume"))?;
+            names.push(format!("{shown} ({})", HumanBytes(contents.bytes)));
+            copies.push(contents);
+        }
+        let full = self.check_room_for_volumes(&inventory.catalogue, copies).await;
+        full.with_context(|| format!("cannot copy {}", names.join(", ")))
+    }
+
+    /// Creates the missing volumes for the directories of these services, and tells the user where their data are.
+    pub(super) async fn provide_directories(
+        &self,
+        services: impl Iterator<Item = &Service>,
+        choices: &[DataChoice],
+        notices: &mut Notices,
+    ) -> anyhow::Result<()> {
+        let services = Vec::from_iter(services);
+        let directories = Directory::of_services(self.project, services.iter().copied());
+        let copies = services.iter().any(|service| copied_directories(service).next().is_some());
+        if directories.is_empty() && !copies && choices.is_empty() {
+            return Ok(());
+        }
+        let before = Inventory::take(self).await?;
+        self.check_unmounted_directories(&before.known, &services).await?;
+        for directory in directories.iter().filter(|it| !it.is_seed && !before.has(it.volume)) {
+            self.check_new_directory(&before.known, directory.path).await?;
+        }
+        Decisions::make(self, &before, (&directories, &services), choices).await?.carry_out(self, &before).await?;
+        let inventory = Inventory::take(self).await?;
+        let mut missing = Vec::<&Directory>::new();
+        for directory in &directories {
+            // Two keys may name one volume.
+            if missing.iter().all(|other| other.volume != directory.volume) && directory.needs_copy(&inventory).await {
+                missing.push(directory);
+            }
+        }
+        let full = self.plan_copies(&inventory, &missing).await?;
+        for directory @ Directory { shown, volume, .. } in &directories {
+            if directory.is_seed {
+                // After this command has made the copy, the next one need not say that it makes none.
+                let is_news = notices.is_new(&directory.describe_existing());
+                if missing.iter().any(|it| std::ptr::eq(*it, directory)) {
+                    let copied = directory.copy(self, &inventory.known, &full).await;
+                    copied.with_context(|| format!("cannot copy {shown} into the volume `{volume}`"))?;
+                    note!(
+                        "later files of {shown} will not appear in `{volume}`, and no command needs {shown} any more"
+                    );
+                } else if is_news {
+                    note!("{}", directory.describe_existing());
+                }
+                continue;
+            }
+            let is_news = notices.is_new(&directory.describe());
+            if inventory.has(volume) {
+                if is_news {
+                    note!("{}", directory.describe_existing());
+                }
+                inventory.claim(volume, directory.path).await?;
+                self.warn_of_edits_in(&inventory, directory).await;
+            } else {
+                let copied_ns = wall_clock_ns();
+                let copied = directory.copy(self, &inventory.known, &full).await;
+                copied.with_context(|| format!("cannot copy {shown} into a volume"))?;
+                note!("{}", directory.describe());
+                inventory.claim(volume, directory.path).await?;
+                inventory.change(volume, |identity| _ = identity.copied.insert(PathBuf::new(), copied_ns)).await?;
+                for other in inventory.unmounted() {
+                    note!(
+                        "warning: a volume may have newer data than {shown}: `{other}` keeps a directory that no service mounts now"
+                    );
+                }
+            }
+        }
+        Ok(())
+    }
+}

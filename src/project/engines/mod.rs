@@ -1,0 +1,74 @@
+//! A project whose services are partly in Docker. The real `docker compose` runs those, on this computer's engine, and
+//! never with their dependencies: lockstep keeps the order across both.
+//!
+//! | module | what is in it |
+//! | --- | --- |
+//! | `selection` | which services of each engine a command means, and their order |
+//! | `command` | runs `docker compose` |
+//! | `containers` | observes and removes the project's containers |
+//! | `logs` | prints their output |
+//! | `linking` | links its networks |
+//! | `both` | the commands that cover both engines |
+
+mod both;
+pub(super) mod command;
+mod containers;
+pub(super) mod linking;
+mod logs;
+pub(super) mod selection;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use lockstep_arbiter::zookeeper::Sessions;
+use lockstep_cluster::records::table::Table;
+use lockstep_docker::client::Engine;
+
+pub use self::command::{get_images, run_in_docker};
+use super::Stack;
+
+/// The services that `up` has left to Docker, each with the name of its engine's host.
+pub(super) type Recorded = BTreeMap<String, String>;
+
+/// Those by project. So a change of their engine is known to be one, and a command without the files finds them.
+pub(super) fn record(sessions: &Arc<Sessions>) -> Table<String, Recorded> {
+    Table::open(sessions, "in-docker")
+}
+
+/// "`a`, `b`".
+pub(super) fn quoted<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
+    Vec::from_iter(names.into_iter().map(|name| format!("`{name}`"))).join(", ")
+}
+
+impl Stack<'_> {
+    /// The services that Docker has, as far as lockstep knows.
+    pub(super) async fn recorded_in_docker(&self) -> anyhow::Result<Recorded> {
+        Ok(record(&self.managed.writer.sessions).read().await?.remove(&self.project.name).unwrap_or_default())
+    }
+
+    async fn change_record(&self, change: impl Fn(&mut Recorded)) -> anyhow::Result<()> {
+        let table = record(&self.managed.writer.sessions);
+        let changed = table.change(|all| {
+            change(all.entry(self.project.name.clone()).or_default());
+            all.retain(|_, services| !services.is_empty());
+        });
+        changed.await
+    }
+
+    /// Notes that this computer's engine has these services.
+    pub(super) async fn record_in_docker(&self, services: &[String]) -> anyhow::Result<()> {
+        let engine = self.ask_docker(Engine::info).await?.name;
+        self.change_record(|recorded| recorded.extend(services.iter().map(|it| (it.clone(), engine.clone())))).await
+    }
+
+    /// Notes that Docker does not have the current data of the services that are `meant`.
+    pub(super) async fn forget_in_docker(&self, is_meant: impl Fn(&String) -> bool) -> anyhow::Result<()> {
+        self.change_record(|recorded| recorded.retain(|service, _| !is_meant(service))).await
+    }
+
+    /// A notice that `what` leaves out the services in Docker, if there are any.
+    pub(super) fn left_out_by(&self, what: &str) -> Option<String> {
+        let text = || format!("{what} leaves out what Docker runs, with its data: {}", quoted(&self.in_docker));
+        (!self.in_docker.is_empty()).then(text)
+    }
+}

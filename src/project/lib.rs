@@ -1,0 +1,300 @@
+//! Runs a Compose project. Each service is a VM of the agents, or a container in a pod. The VM's specification names
+//! its services.
+//!
+//! | module | what is in it |
+//! | --- | --- |
+//! | `directories` | copies writable directories of the host into volumes |
+//! | `growth` | lifts the limit of a volume whose `size` is gone |
+//! | `room` | checks that such copies fit |
+//! | `origin` | which directory such a volume keeps, and the mounts that would hide its data |
+//! | `identity`, `inventory` | whose directory that is, and which volumes may have a directory's data |
+//! | `data_choice` | lets the user choose among those |
+//! | `edits` | warns of files that have changed on the host since |
+//! | `conflicts` | finds those that the services have changed too |
+//! | `backup` | saves and restores all volumes |
+//! | `safeguard` | takes the snapshot before an update |
+//! | `rollback` | brings the project back to a snapshot |
+//! | `first_up` | keeps a first start from ignoring what Docker has of the project |
+//! | [`up`] | creates, changes and starts the services |
+//! | `external` | checks that external networks and volumes exist |
+//! | `notices` | the messages that it prints only once |
+//! | `life_cycle` | starts, stops and describes a service, whether it is alone in its VM or not |
+//! | `pod` | gives orders to the kernel of a VM with several services |
+//! | `pod_update` | gives such a VM its settings |
+//! | `host_files` | renews the copies of the host's files |
+//! | `labels` | lists the services for proxies |
+//! | `ports` | makes sure that published ports lead to the services |
+//! | `start` | starts and restarts the VMs that they have |
+//! | `conditions` | waits for what `depends_on` asks for |
+//! | `down`, `removal` | stop and remove them |
+//! | `engines` | the services that stay in Docker, and the commands that cover both kinds |
+//! | `moving` | moves a project in from Docker, and out again |
+//! | [`listing`] | their states and their output |
+//! | `processes`, `used_images` | their processes and their images |
+//! | `exits` | waits until one exits |
+#![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
+#![allow(clippy::disallowed_methods, reason = "this crate connects lockstep with the host")]
+
+#[macro_use(note)]
+extern crate lockstep_hypervisor;
+
+mod backup;
+mod conditions;
+mod conflicts;
+mod data_choice;
+mod directories;
+mod down;
+mod edits;
+pub mod engines;
+mod exits;
+mod external;
+mod first_up;
+mod growth;
+mod host_files;
+mod identity;
+mod inventory;
+mod labels;
+mod life_cycle;
+pub mod listing;
+pub mod moving;
+mod notices;
+mod origin;
+mod pod;
+mod pod_update;
+mod ports;
+pub mod processes;
+mod removal;
+mod rollback;
+mod room;
+mod safeguard;
+mod start;
+#[cfg(test)]
+#[path = "../../tests/support/test_project.rs"]
+mod test_project;
+pub mod up;
+pub mod used_images;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter::repeat;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+pub use data_choice::DataChoice;
+pub use directories::describe_copies;
+pub use down::Down;
+pub use first_up::FirstUp;
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_backup::safeguard::Safeguard;
+use lockstep_backup::snapshots::Owner;
+use lockstep_cluster::local_system::invocation::COMPOSE;
+use lockstep_cluster::state::Vm;
+use lockstep_compose::{Condition, Project, Service};
+use lockstep_docker::client as docker;
+use lockstep_hypervisor::process::GRACE;
+use lockstep_operations::lone;
+use lockstep_operations::orders::Managed;
+use tokio::sync::watch;
+
+/// A project, and the cluster in which it runs.
+pub struct Stack<'a> {
+    project: &'a Project,
+    managed: Managed,
+    /// `None`: it is a real cluster.
+    lone: Option<lone::InUse>,
+    /// The waits that the user was told of. Several services may wait for the same.
+    announced: Mutex<BTreeSet<String>>,
+    /// For each pod, what its services hold while they boot or stop it.
+    turns: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    /// How long a service waits for a dependency.
+    patience: Option<Duration>,
+    /// Whether a service that exits at once has started all the same.
+    expects_exits: bool,
+    /// Only `up` has one.
+    safeguard: Option<Safeguard>,
+    /// The services that Docker runs: by the files, or without those by the cluster's record.
+    in_docker: BTreeSet<String>,
+    /// This computer's, once it has been needed.
+    engine: OnceLock<docker::Engine>,
+}
+
+/// The services of this project that a VM has from its next boot on.
+fn services_of(project: &Project, vm: &Vm) -> Vec<String> {
+    let program = vm.spec.as_ref().and_then(|spec| spec.is.at_next_boot().guest?.program().ok()).unwrap_or_default();
+    match program.service.as_ref().and_then(|service| service.strip_prefix(&project.name)?.strip_prefix('/')) {
+        Some(service) if program.containers.is_empty() => vec![service.into()],
+        Some(_) => program.containers.into_iter().map(|container| container.name).collect(),
+        None => Vec::new(),
+    }
+}
+
+/// A VM's `PROJECT/SERVICE`, or its [`one_off_label`].
+fn label_of(vm: &Vm) -> Option<String> {
+    vm.spec.as_ref()?.is.at_next_boot().guest?.program().ok()?.service
+}
+
+/// What marks a VM of `run` or `cp`. No release takes it for that of the service.
+fn one_off_label(project: &Project, service: &str) -> String {
+    format!("{}:{service}", project.name)
+}
+
+/// What a command waits for, in its messages.
+fn awaited_text(name: &str, condition: Condition) -> String {
+    match condition {
+        Condition::Started => format!("`{name}` to run"),
+        Condition::Healthy => format!("`{name}` to be healthy"),
+        Condition::CompletedSuccessfully => format!("`{name}` to end"),
+    }
+}
+
+/// Groups services so that each comes after its dependencies. They must be in such an order already.
+fn in_rounds<'a>(services: impl IntoIterator<Item = &'a Service>) -> Vec<Vec<&'a Service>> {
+    let (mut rounds, mut round_of) = (Vec::<Vec<_>>::new(), BTreeMap::new());
+    for service in services {
+        let round = service.depends_on.keys().filter_map(|other| Some(round_of.get(other)? + 1)).max().unwrap_or(0);
+        round_of.insert(&service.name, round);
+        rounds.resize_with(rounds.len().max(round + 1), Vec::new);
+        rounds[round].push(service);
+    }
+    rounds
+}
+
+/// Does all of it at the same time, and to its end: an update that is cut off cannot go back. Returns the first error.
+async fn together(work: impl IntoIterator<Item = impl Future<Output = anyhow::Result<()>>>) -> anyhow::Result<()> {
+    let mut errors = futures_util::future::join_all(work).await.into_iter().filter_map(Result::err);
+    let first = errors.next();
+    errors.for_each(|error| note!("{error:#}"));
+    first.map_or(Ok(()), Err)
+}
+
+/// Does the `work` for each of these services, by its index, as soon as that of its dependencies among them is done. One
+/// whose required dependency has failed is left out.
+async fn after_dependencies(
+    project: &Project,
+    services: &[&String],
+    work: impl AsyncFn(usize) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    with_progress(project, services, &Progress::default(), async |index| work(index).await.map(|()| true)).await
+}
+
+/// The services whose work has ended, each with whether it has succeeded.
+type Progress = watch::Sender<BTreeMap<String, bool>>;
+
+/// The same, for `work` that returns whether it was possible. Others can follow its `progress`.
+async fn with_progress(
+    project: &Project,
+    services: &[&String],
+    progress: &Progress,
+    work: impl AsyncFn(usize) -> anyhow::Result<bool>,
+) -> anyhow::Result<()> {
+    together((0..services.len()).map(async |index| {
+        let mut may_start = true;
+        for (name, dependency) in project.services.get(services[index]).iter().flat_map(|it| &it.depends_on) {
+            if services.contains(&name) {
+                let has_succeeded = progress.subscribe().wait_for(|ended| ended.contains_key(name)).await?[name];
+                may_start &= has_succeeded || !dependency.is_required;
+            }
+        }
+        let result = if may_start { work(index).await } else { Ok(false) };
+        progress.send_modify(|ended| _ = ended.insert(services[index].clone(), matches!(result, Ok(true))));
+        result.map(drop)
+    }))
+    .await
+}
+
+impl<'a> Stack<'a> {
+    /// Connects to the cluster. Without one, that is an agent on this machine, which is started if need be.
+    pub async fn open(project: &'a Project, arbiter: Option<&ArbiterUri>) -> anyhow::Result<Self> {
+        let (managed, lone) = match arbiter {
+            Some(arbiter) => (Managed::open(arbiter).await?, None),
+            None => lone::open().await.map(|(managed, lone)| (managed, Some(lone)))?,
+        };
+        let in_docker = match project.whole().services.is_empty() && project.disabled.is_empty() {
+            true => {
+                let recorded = engines::record(&managed.writer.sessions).peek().await?.remove(&project.name);
+                recorded.unwrap_or_default().into_keys().collect()
+            }
+            false => project.in_docker.services.keys().cloned().collect(),
+        };
+        let (announced, turns, patience, expects_exits, safeguard, engine) = Default::default();
+        Ok(Stack { project, managed, lone, announced, turns, patience, expects_exits, safeguard, in_docker, engine })
+    }
+
+    fn owner(&self) -> Owner {
+        Owner::Project(self.project.name.clone())
+    }
+
+    /// The cluster's arbiter.
+    pub fn arbiter(&self) -> &ArbiterUri {
+        &self.managed.arbiter
+    }
+
+    /// Another handle with a current view, for an order that runs beside others.
+    async fn connect(&self) -> anyhow::Result<Managed> {
+        self.managed.renewed().await.map(|()| self.managed.clone())
+    }
+
+    /// Each of the `named` services that has a VM, or each of all, after the name of that VM.
+    fn vms(&self, named: &[String]) -> anyhow::Result<BTreeSet<(String, String)>> {
+        let view = self.managed.view()?;
+        let all = view.vms.iter().flat_map(|(name, vm)| repeat(name.clone()).zip(services_of(self.project, vm)));
+        let vms: BTreeSet<_> = all.filter(|(_, service)| named.is_empty() || named.contains(service)).collect();
+        for name in named {
+            let exists = self.project.services.contains_key(name) || vms.iter().any(|(_, service)| service == name);
+            ensure!(exists, "the project `{}` has no service {name:?}", self.project.name);
+        }
+        Ok(vms)
+    }
+
+    /// The projects that have VMs.
+    pub(crate) fn projects(&self) -> anyhow::Result<BTreeSet<String>> {
+        Ok(self.managed.view()?.vms.values().filter_map(|vm| Some(label_of(vm)?.split_once('/')?.0.into())).collect())
+    }
+
+    /// The same, with those that have left services to Docker.
+    pub async fn all_projects(&self) -> anyhow::Result<BTreeSet<String>> {
+        let recorded = engines::record(&self.managed.writer.sessions).peek().await?;
+        Ok(self.projects()?.into_iter().chain(recorded.into_keys()).collect())
+    }
+
+    /// Those of which a VM runs.
+    fn running_projects(&self) -> anyhow::Result<BTreeSet<String>> {
+        let view = self.managed.view()?;
+        let running = view.vms.values().filter(|vm| vm.runner().is_some());
+        Ok(running.filter_map(|vm| Some(label_of(vm)?.split_once('/')?.0.into())).collect())
+    }
+
+    /// The VMs that `run` and `cp` have now for the `named` services, or for any. A command that was killed leaves one.
+    fn one_offs(&self, named: &[String]) -> anyhow::Result<Vec<String>> {
+        let (view, prefix) = (self.managed.view()?, one_off_label(self.project, ""));
+        let is_meant = |service: &str| named.is_empty() || named.iter().any(|name| name == service);
+        let is_one = |vm: &Vm| label_of(vm).is_some_and(|label| label.strip_prefix(&prefix).is_some_and(is_meant));
+        Ok(view.vms.iter().filter(|(_, vm)| is_one(vm)).map(|(name, _)| name.clone()).collect())
+    }
+
+    /// The name of the VM that a service has now.
+    pub fn vm_of(&self, service: &str) -> anyhow::Result<String> {
+        let vm = self.vms(&[service.into()])?.pop_first().map(|(vm, _)| vm);
+        vm.with_context(|| format!("`{service}` has no VM yet: {COMPOSE} up -d {service}"))
+    }
+
+    fn state_of(&self, vm: &str) -> anyhow::Result<Vm> {
+        Ok(self.managed.vm(&*self.managed.view()?, vm)?.clone())
+    }
+
+    /// How long a service's program may take to end. `given`: the time that the command names.
+    fn grace(&self, service: &str, given: Option<Duration>) -> Duration {
+        given.or_else(|| self.project.services.get(service)?.stop_grace_period).unwrap_or(GRACE)
+    }
+
+    /// The VMs of [`vms`](Self::vms) with their services, grouped in the order of their starts. Those that the files do
+    /// not have come last.
+    fn vms_in_rounds(&self, named: &[String]) -> anyhow::Result<Vec<Vec<(String, String)>>> {
+        let (mut vms, mut rounds) = (self.vms(named)?, Vec::new());
+        for round in in_rounds(self.project.start_order(&[], true)?) {
+            rounds.push(vms.extract_if(.., |(_, name)| round.iter().any(|service| service.name == *name)).collect());
+        }
+        rounds.push(vms.into_iter().collect());
+        Ok(rounds)
+    }
+}

@@ -1,0 +1,108 @@
+//! A service that is the program of its VM. It starts with a boot, and the VM ends with it.
+
+use std::time::Duration;
+
+use anyhow::bail;
+use async_trait::async_trait;
+use lockstep_abi::exec::pod::SIGNAL;
+use lockstep_cluster::local_system::invocation::COMPOSE;
+use lockstep_cluster::state::replica_status::REPLICA_PATIENCE;
+use lockstep_compose::Condition;
+use lockstep_hypervisor::console_port::wire::Command;
+use lockstep_hypervisor::control::commands::Ports;
+use lockstep_hypervisor::process::GRACE;
+use lockstep_hypervisor::status::Health;
+use nix::libc::{SIGKILL, SIGSTOP};
+use tokio::sync::OwnedMutexGuard;
+
+use super::{Inspect, LifeCycle, Listed, Program, Stack, Vm, VmState, check_vm};
+
+/// The grace period of a guest that does not kill its program. With none, its cache would not be written back.
+const LEAST_GRACE: Duration = Duration::from_millis(1);
+
+pub(super) struct Alone<'a> {
+    pub stack: &'a Stack<'a>,
+    pub vm: &'a str,
+}
+
+#[async_trait]
+impl Inspect for Alone<'_> {
+    fn container<'a>(&self, _: &'a str) -> Option<&'a str> {
+        None
+    }
+
+    fn definition(&self, _: &str) -> Option<(String, Program)> {
+        let guest = self.stack.state_of(self.vm).ok()?.spec?.is.guest?;
+        Some((guest.image.as_ref()?.origin.clone()?, guest.program().ok()?))
+    }
+
+    fn ports(&self, published: &[String], _: &str) -> Vec<String> {
+        published.to_vec()
+    }
+
+    async fn running(&self) -> anyhow::Result<Vec<String>> {
+        let state = self.stack.state_of(self.vm)?;
+        let guest = state.runner().and(state.spec.as_ref()).and_then(|spec| spec.is.guest.clone());
+        let label = guest.unwrap_or_default().program()?.service;
+        Ok(Vec::from_iter(label.and_then(|label| Some(label.split_once('/')?.1.to_owned()))))
+    }
+
+    async fn has_left(&self, _: &str) -> bool {
+        false
+    }
+
+    async fn meets(&self, state: &Vm, _: &str, condition: Condition) -> anyhow::Result<bool> {
+        if state.placement.as_ref().is_some_and(|placement| placement.is.exits > 0) && condition != Condition::Healthy {
+            return Ok(true);
+        }
+        check_vm(self.vm, state)?;
+        let Some(runner) = state.runner().filter(|_| condition != Condition::CompletedSuccessfully) else {
+            return Ok(false);
+        };
+        let Ok(status) = runner.port().status(REPLICA_PATIENCE).await else { return Ok(false) };
+        match (condition, status.health) {
+            (Condition::Healthy, Some(Health::Unhealthy)) => {
+                bail!("`{}` is unhealthy ({COMPOSE} logs)", self.vm)
+            }
+            (Condition::Healthy, health) => Ok(health == Some(Health::Healthy)),
+            _ => Ok(true),
+        }
+    }
+
+    async fn describe(&self, _: &mut [Listed], _: VmState, _: bool) {
+        // The VM's entry is the service's.
+    }
+}
+
+#[async_trait(?Send)]
+impl LifeCycle for Alone<'_> {
+    async fn start(&self, _: &str, _turn: OwnedMutexGuard<()>) -> anyhow::Result<()> {
+        self.stack.start_vm(self.vm).await
+    }
+
+    async fn interrupt(&self, _: &str, grace: Duration) -> anyhow::Result<()> {
+        self.stack.stop_vm(self.vm, grace).await
+    }
+
+    async fn require_boot(&self, _: Duration) -> anyhow::Result<()> {
+        // Every start does.
+        Ok(())
+    }
+
+    async fn stop(&self, _: &str, grace: Duration, _: &[&String]) -> anyhow::Result<()> {
+        self.stack.keep_down(self.vm, grace).await
+    }
+
+    async fn prepare_kill(&self) -> Duration {
+        let send = |signal: i32| self.stack.order(self.vm, SIGNAL, "", signal.unsigned_abs().into());
+        // Without the power button, agents would take the end for a crash, and boot the VM again. The program must not
+        // handle the stop signal that the button sends.
+        let kill = async {
+            let consoles = self.stack.managed.consoles(self.vm).await?;
+            send(SIGSTOP).await?;
+            Ports::of(self.vm, &consoles).ask(Command::PowerButton, GRACE).await?;
+            send(SIGKILL).await
+        };
+        if matches!(tokio::time::timeout(GRACE, kill).await, Ok(Ok(_))) { GRACE } else { LEAST_GRACE }
+    }
+}

@@ -1,0 +1,137 @@
+//! The states and the output of a project's services.
+
+use std::time::{Duration, Instant};
+
+use lockstep_cluster::scheduling::advice::unreachable;
+use lockstep_health::{Problem, Subject, look_and_assess};
+use lockstep_hypervisor::status::{GuestState, Health};
+use lockstep_operations::logs::show::{Showing, show_until};
+use serde::Serialize;
+
+use super::{Stack, together};
+
+/// The time between two questions whether a container whose output is followed has ended.
+const ASK_EVERY: Duration = Duration::from_secs(2);
+
+/// Where a service is in its life, in Docker's words.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum State {
+    /// It has never run.
+    Created,
+    /// A host runs it.
+    Running,
+    /// Its operator has paused it.
+    Paused,
+    /// No host runs it, but one is to.
+    Restarting,
+    /// It has ended.
+    Exited,
+    /// It was lost with its hosts.
+    Dead,
+}
+
+/// A service, as it is listed. The names in JSON are Docker's, as far as it has them.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Listed {
+    /// The name of its VM, or of its container.
+    pub name: String,
+    /// Its project.
+    pub project: String,
+    /// Its name in the files.
+    pub service: String,
+    /// Its image.
+    pub image: String,
+    /// See the type.
+    pub state: State,
+    /// The state that `lockstep vms` shows, or how it has ended.
+    pub status: String,
+    /// The result of its health check, if it has one and its host answers.
+    pub health: Option<Health>,
+    /// If it runs in safe mode: the cause and the remedy.
+    pub safe_mode: Option<String>,
+    /// Why hosts cannot open its ports.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unreachable: Option<String>,
+    /// The host that runs it.
+    pub host: Option<String>,
+    /// Its published ports, as `--publish` takes them.
+    pub ports: Vec<String>,
+    /// The own address of its VM.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub address: Option<std::net::Ipv4Addr>,
+    /// What is wrong with its project's scheduled backups.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub backup_problems: Vec<String>,
+    /// `docker` for a container, which is not protected.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub engine: Option<&'static str>,
+}
+
+impl Stack<'_> {
+    /// Lists the VMs of the `named` services, or all of the project.
+    pub(super) async fn list_vms(&self, named: &[String]) -> anyhow::Result<Vec<Listed>> {
+        let vms = self.vms(named)?;
+        let (seen, assessment) = look_and_assess(self.arbiter()).await?;
+        let of_project = assessment.about(Subject::Project(self.project.name.clone()));
+        let backup_problems = Vec::from_iter(of_project.map(|finding| finding.problem.to_string()));
+        let listed = |(name, service): (String, String)| {
+            let vm = seen.view.vms.get(&name)?;
+            let (spec, runner) = (&vm.spec.as_ref()?.is, vm.runner());
+            let status = runner.and_then(|runner| seen.figures.get(&runner.control)?.as_ref().ok());
+            let ended = vm.placement.as_ref().and_then(|placement| placement.is.ended.clone());
+            let state = match runner {
+                Some(_) if status.is_some_and(|status| status.guest == GuestState::Paused) => State::Paused,
+                Some(_) => State::Running,
+                None if vm.stays_down() && vm.last_winner().is_none() => State::Created,
+                None if vm.stays_down() => State::Exited,
+                None if vm.is_lost_for_good() => State::Dead,
+                None => State::Restarting,
+            };
+            let described = ended.unwrap_or_else(|| assessment.vms[&name].state.to_string());
+            let mut problems = assessment.about(Subject::Vm(name.clone())).map(|finding| &finding.problem);
+            Some(Listed {
+                project: self.project.name.clone(),
+                service,
+                image: spec.guest.as_ref()?.root.clone()?,
+                state,
+                status: described,
+                health: status.and_then(|status| status.health),
+                safe_mode: problems.find(|it| matches!(it, Problem::SafeMode { .. })).map(Problem::to_string),
+                unreachable: unreachable(&seen.view, &name),
+                host: runner.map(|runner| runner.host.clone()),
+                ports: spec.publish.clone(),
+                address: seen.addresses.get(&name).copied(),
+                backup_problems: backup_problems.clone(),
+                engine: None,
+                name,
+            })
+        };
+        let mut all = Vec::from_iter(vms.into_iter().filter_map(listed));
+        let by_vm = Vec::from_iter(all.chunk_by_mut(|one, other| one.name == other.name));
+        together(Vec::from_iter(by_vm.into_iter().map(async |entries| {
+            let vm = entries[0].name.clone();
+            let whole = &assessment.vms[&vm];
+            self.life_cycle(&vm)?.describe(entries, whole.state, whole.is_stopped).await;
+            Ok(())
+        })))
+        .await?;
+        Ok(all)
+    }
+
+    /// Prints the output of a service in this VM.
+    pub(super) async fn logs_of_vm(&self, vm: &str, service: &str, showing: Showing) -> anyhow::Result<()> {
+        let life_cycle = self.life_cycle(vm)?;
+        let showing = Showing { container: life_cycle.container(service).map(Into::into), ..showing };
+        let (mut asked_at, mut has_exited) = (None::<Instant>, false);
+        let has_ended = async || {
+            if showing.follows && asked_at.is_none_or(|at| at.elapsed() >= ASK_EVERY) {
+                has_exited = life_cycle.has_left(service).await;
+                asked_at = Some(Instant::now());
+            }
+            has_exited
+        };
+        show_until(&self.managed, vm, &showing, has_ended).await
+    }
+}

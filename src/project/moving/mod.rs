@@ -1,0 +1,34 @@
+//! Moves a project in from Docker, and out again. At any time, a record says which of the two has the current data.
+//!
+//! | module | what is in it |
+//! | --- | --- |
+//! | `courier` | the process that does so where Docker keeps its data |
+//! | `containers` | checks, stops and resumes Docker's containers |
+//! | `places` | which of Docker's volumes and directories belongs to which volume |
+//! | `images` | takes the images, and gives them back |
+//! | `record` | how far a move has come |
+//! | `session` | what both directions begin with |
+//! | `sources`, `inflow` | find and copy the data that move in |
+//! | `outflow` | copies those that move out |
+//! | `undo` | takes back a move in which no service has run, or abandons it |
+//! | `arrival`, `departure` | the steps of `up --from-docker` and of `down --to-docker` |
+//! | `changes` | which services an `up` moves, in either direction |
+
+mod arrival;
+mod changes;
+mod containers;
+mod courier;
+mod departure;
+mod images;
+mod inflow;
+mod outflow;
+mod places;
+mod record;
+mod session;
+mod sources;
+mod undo;
+
+pub use arrival::Arrival;
+pub use changes::{FromDocker, Moves};
+pub use courier::serve as serve_as_courier;
+pub use departure::to_docker;

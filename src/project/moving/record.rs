@@ -1,0 +1,170 @@
+//! How far a project's move has come. The cluster keeps it, so that any later command knows who has the current data.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{anyhow, bail};
+use lockstep_cluster::local_system::invocation::COMPOSE;
+use lockstep_cluster::records::table::Table;
+use lockstep_store::catalogue::Catalogue;
+use serde::{Deserialize, Serialize};
+
+use super::containers::{self, Parked};
+use crate::Stack;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Phase {
+    /// Docker has the current data, and its containers are as they were.
+    Drafting,
+    /// Docker has the current data, and its containers may be stopped.
+    Stopping,
+    /// lockstep has the current data, and has not finished starting the services.
+    Starting,
+    /// lockstep has the current data.
+    Moved,
+    /// Docker has got the current data back. If it `resumes`, the containers that ran are to start again.
+    Left { resumes: bool },
+}
+
+impl Phase {
+    /// With which the next move in begins. Any phase but the first may have left the containers stopped.
+    pub(crate) fn of_next_attempt(self) -> Self {
+        if self == Phase::Drafting { self } else { Phase::Stopping }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Move {
+    pub phase: Phase,
+    /// The name of the engine's host.
+    pub engine: String,
+    /// Those that move.
+    pub services: BTreeSet<String>,
+    /// In the order of their starts.
+    pub containers: Vec<Parked>,
+    /// The volumes that move, each with its number once it has been made.
+    pub volumes: BTreeMap<String, Option<u64>>,
+    /// What the names of copies of Docker's older data end with, while those are incomplete.
+    pub aside: Option<String>,
+    /// What other moves have brought in, and what stays in lockstep whatever becomes of this one.
+    pub others: Option<Box<Move>>,
+}
+
+impl Move {
+    /// Whether lockstep has the current data of its services.
+    pub(crate) fn has_arrived(&self) -> bool {
+        matches!(self.phase, Phase::Starting | Phase::Moved)
+    }
+
+    /// The advice for an unfinished move that can go neither on nor back.
+    pub fn last_resort(&self) -> String {
+        format!("Only if Docker on `{}` is lost: {COMPOSE} abandon-move", self.engine)
+    }
+
+    /// The error for a move out whose last steps are missing.
+    pub(crate) fn unfinished_departure(&self, project: &str) -> anyhow::Error {
+        anyhow!("the move of `{project}` to Docker is not finished: {COMPOSE} down --to-docker. {}", self.last_resort())
+    }
+
+    /// The names of the volumes that it has completed, and on which no service has run.
+    pub(crate) fn complete_copies(&self, catalogue: &Catalogue) -> Vec<String> {
+        let is_copy = |(name, number): &(&String, &Option<u64>)| {
+            self.phase == Phase::Stopping && catalogue.volumes.get(*name).is_some_and(|it| Some(it.number) == **number)
+        };
+        self.volumes.iter().filter(is_copy).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// It and the others as one.
+    pub fn joined(mut self) -> Move {
+        if let Some(others) = self.others.take() {
+            self.services.extend(others.services);
+            self.containers = [others.containers, self.containers].concat();
+            self.volumes.extend(others.volumes);
+        }
+        self
+    }
+
+    /// The move of these services out of it, which takes these volumes.
+    pub fn split(mut self, services: BTreeSet<String>, volumes: BTreeSet<String>, phase: Phase) -> Move {
+        let containers = self.containers.extract_if(.., |it| services.contains(&it.service)).collect();
+        self.services.retain(|service| !services.contains(service));
+        self.volumes.retain(|volume, _| !volumes.contains(volume));
+        let (engine, volumes) = (self.engine.clone(), volumes.into_iter().map(|volume| (volume, None)).collect());
+        let others = (!self.services.is_empty()).then(|| Move { phase: Phase::Moved, ..self }.into());
+        Move { phase, engine, services, containers, volumes, aside: None, others }
+    }
+}
+
+impl Stack<'_> {
+    fn moves(&self) -> Table<String, Move> {
+        Table::open(&self.managed.writer.sessions, "moves")
+    }
+
+    /// Those of all projects.
+    pub(super) async fn all_moves(&self) -> anyhow::Result<BTreeMap<String, Move>> {
+        self.moves().read().await
+    }
+
+    pub(super) async fn own_move(&self) -> anyhow::Result<Option<Move>> {
+        Ok(self.all_moves().await?.remove(&self.project.name))
+    }
+
+    pub(super) async fn record_move(&self, record: &Move) -> anyhow::Result<()> {
+        self.moves().change(|all| _ = all.insert(self.project.name.clone(), record.clone())).await
+    }
+
+    /// When Docker has the services of this move again.
+    pub(super) async fn remove_move(&self, record: &Move) -> anyhow::Result<()> {
+        match &record.others {
+            Some(others) => self.record_move(others).await,
+            None => self.moves().change(|all| _ = all.remove(&self.project.name)).await,
+        }
+    }
+
+    /// Before any other boot: fails while Docker has the current data of an unfinished move, and else ends the move.
+    pub(crate) async fn settle_move(&self) -> anyhow::Result<()> {
+        let (name, Some(record)) = (&self.project.name, self.own_move().await?) else { return Ok(()) };
+        match record.phase {
+            Phase::Drafting | Phase::Stopping => bail!(
+                "the move of `{name}` from Docker is not finished, so Docker has its data. To go on: {COMPOSE} up -d \
+                 --from-docker. To go back: {COMPOSE} down --to-docker. {}",
+                record.last_resort()
+            ),
+            Phase::Left { .. } => Err(record.unfinished_departure(name)),
+            Phase::Starting => {
+                self.forget_in_docker(|service| record.services.contains(service)).await?;
+                self.record_move(&Move { phase: Phase::Moved, ..record.joined() }).await
+            }
+            Phase::Moved => Ok(()),
+        }
+    }
+
+    /// After the project's volumes were deleted.
+    pub(crate) async fn forget_move(&self) -> anyhow::Result<()> {
+        let Some(record) = self.own_move().await? else { return Ok(()) };
+        self.discard_copies(&record).await?;
+        let record = record.joined();
+        if !record.containers.is_empty() {
+            let (project, own) = (self.project.name.clone(), record.clone());
+            let unbarred = self.ask_docker(move |engine| {
+                containers::release_names(engine, &project, &own.services)?;
+                containers::unbar(engine, &own.containers)
+            });
+            let is_barred = !unbarred.await.is_ok_and(|count| count > 0);
+            containers::print_restoring_commands(&record.containers, is_barred);
+        }
+        self.remove_move(&record).await
+    }
+
+    /// Deletes the volumes that a move has made.
+    pub(super) async fn discard_copies(&self, record: &Move) -> anyhow::Result<()> {
+        let catalogue = crate::inventory::Inventory::take(self).await?.catalogue;
+        let named = record.complete_copies(&catalogue);
+        self.delete_volumes(&record.volumes.keys().map(|name| staged_name(name)).chain(named).collect()).await
+    }
+}
+
+/// The name of a volume until its copy is complete.
+pub(crate) fn staged_name(volume: &str) -> String {
+    format!("{volume}.moving")
+}

@@ -1,0 +1,56 @@
+//! One test bed for the demo, the benchmarks and the tests: hosts, pairs, clusters and clients on this machine. All of
+//! it ends with this process, except VMs that agents have started on loopback: those end when their
+//! [`agents::Agents`] is dropped.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`process`] | starts a process, records its output, waits for what it says, and ends it |
+//! | [`site`] | hosts, arbiters and a client as network namespaces, and links that can be cut |
+//! | [`pair`] | a primary and its backup |
+//! | [`proxy`] | a simulated cable for TCP connections |
+//! | [`ensemble`] | arbiters, or Debian's ZooKeeper |
+//! | [`agents`] | hosts with agents, and what the cluster's records say about them |
+//! | `cluster` | the cluster that the README's commands make |
+//! | [`store`] | storage nodes |
+//! | [`keys`] | the keys of its hosts |
+//! | [`load`] | clients that put services under load and check the answers |
+//! | [`statistics`] | medians and percentiles of their measurements |
+//! | `interruption` | ends its processes and waits after a signal |
+#![allow(clippy::disallowed_methods, reason = "this is the outside world, and measures time")]
+
+pub mod agents;
+pub mod cluster;
+pub mod ensemble;
+pub mod interruption;
+pub mod keys;
+pub mod load;
+pub mod pair;
+pub mod process;
+pub mod proxy;
+pub mod site;
+pub mod statistics;
+pub mod store;
+
+use std::time::{Duration, Instant};
+
+/// The longest time to wait for an expected event. It is far longer than any event takes, because it only ends what
+/// would otherwise hang.
+pub const PATIENCE: Duration = Duration::from_secs(120);
+
+/// Time between two queries of a host's state.
+pub const LOOK_EVERY: Duration = Duration::from_millis(20);
+
+/// Waits until `look` returns a value. Fails after [`PATIENCE`].
+pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> anyhow::Result<T> {
+    let begun = Instant::now();
+    loop {
+        let looked = Instant::now();
+        if let Some(seen) = look() {
+            return Ok(seen);
+        }
+        anyhow::ensure!(begun.elapsed() < PATIENCE, "waited {} s in vain: {what}", PATIENCE.as_secs());
+        anyhow::ensure!(!interruption::ends_wait(begun), "interrupted: {what}");
+        // A look that starts a program would otherwise take a whole processor from what it waits for.
+        std::thread::sleep((3 * looked.elapsed()).clamp(Duration::from_millis(2), Duration::from_millis(200)));
+    }
+}
