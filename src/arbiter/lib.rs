@@ -21,7 +21,6 @@ pub mod ensemble;
 pub mod etcd;
 pub mod names;
 pub mod register;
-mod released;
 pub mod removed;
 mod shared_value;
 pub mod standing;
@@ -228,7 +227,6 @@ pub trait Arbiter: Send + Sync {
     }
 
     /// Before a claim for which a peer may compete: waits for less than a second if this host's link only half works.
-    #[doc(hidden)]
     fn defer_if_link_is_sick(&self, _vm: &str) {}
 
     /// Sets the register of `vm` to `claim` if it holds what is `expected`. `claim` must have the next generation. For
@@ -253,7 +251,6 @@ pub trait Arbiter: Send + Sync {
     fn events(&self, vm: &str) -> Result<Arc<dyn SharedValue>, ArbiterError>;
 
     /// The [`catalogue`] of the storage nodes. `None`: there certainly is none.
-    #[doc(hidden)]
     fn catalogue(&self) -> Result<Option<Arc<dyn SharedValue>>, ArbiterError> {
         Ok(None)
     }

@@ -28,7 +28,6 @@ pub trait SharedValue: Send + Sync + 'static {
     }
 
     /// Another value at the same arbiter, beside this one. `None`: there is no place for one.
-    #[doc(hidden)]
     fn sibling(&self, _name: &str) -> Option<Arc<dyn SharedValue>> {
         None
     }

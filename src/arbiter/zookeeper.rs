@@ -488,6 +488,3 @@ impl Node {
         }
     }
 }
-
-#[doc(hidden)]
-pub use crate::released::in_zookeeper::*;

@@ -5,7 +5,6 @@ use std::net::Ipv4Addr;
 use std::str::FromStr;
 
 /// `IP[/PREFIX]` or `dhcp`, and then any of `,parent=INTERFACE`, `,gw=IP`, `,mac=MAC` and `,routed`.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Address {
     /// `None`: it comes from DHCP.

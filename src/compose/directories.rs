@@ -23,13 +23,11 @@ fn key(project: &Path, directory: &Path) -> String {
 
 impl Project {
     /// The real name of the volume that keeps a directory of the host.
-    #[doc(hidden)]
     pub fn directory_volume(&self, directory: &Path) -> String {
         format!("{}_{}", self.name, key(&self.directory, directory))
     }
 
     /// The project and the key in such a name.
-    #[doc(hidden)]
     pub fn split_directory_volume(name: &str) -> Option<(&str, &str)> {
         let at = name.find(&format!("_{PREFIX}"))?;
         let hash = name.rsplit_once('-')?.1;

@@ -14,13 +14,11 @@ pub(crate) fn is_docker(owner: &Field<'_>) -> Option<bool> {
 
 impl Project {
     /// The project with the services of both engines.
-    #[doc(hidden)]
     pub fn whole(&self) -> &Project {
         self.in_docker.whole.as_deref().unwrap_or(self)
     }
 
     /// The project as if the profiles of all other services were inactive.
-    #[doc(hidden)]
     pub fn only(&self, names: &BTreeSet<String>) -> Project {
         let mut part = Project { in_docker: InDocker::default(), ..self.clone() };
         let others = part.services.extract_if(.., |name, _| !names.contains(name)).map(|(name, _)| name);
@@ -36,7 +34,6 @@ impl Project {
 
     /// The same for services that Docker runs, as lockstep would have run them. One that reads around a protected
     /// service's directory does not have that one's volume.
-    #[doc(hidden)]
     pub fn only_in_docker(&self, names: &BTreeSet<String>) -> Project {
         let mut part = self.whole().only(names);
         part.volumes.retain(|key, _| !self.volumes.contains_key(key));
@@ -45,7 +42,6 @@ impl Project {
     }
 
     /// The real names of the networks that services of both engines use. A macvlan network is the LAN, which both reach.
-    #[doc(hidden)]
     pub fn shared_networks(&self) -> BTreeSet<String> {
         let is_shared = |name: &&String| self.in_docker.services.values().any(|networks| networks.contains(*name));
         self.networks.values().filter(|it| it.macvlan.is_none()).map(|it| &it.name).filter(is_shared).cloned().collect()

@@ -12,7 +12,6 @@ const MAX_MESSAGE_CHARS: usize = 1000;
 
 /// Why a project is refused. It is displayed as one line for each reason, in the order of the files' lines.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Error {
     problems: Vec<Problem>,
 }

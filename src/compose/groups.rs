@@ -52,7 +52,6 @@ pub(crate) fn read(project: &mut Project, fields: &BTreeMap<&str, Field<'_>>) {
 
 impl Project {
     /// Whether the settings of these services would go together in one VM.
-    #[doc(hidden)]
     pub fn can_share_a_vm(&self, names: &[&String]) -> bool {
         let (members, fit) = (Vec::from_iter(names.iter().map(|name| &self.services[*name])), Cell::new(true));
         let refuse = |_: &str, _: &str, _| fit.set(false);

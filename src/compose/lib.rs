@@ -10,7 +10,6 @@ mod canonical;
 mod directories;
 mod discover;
 mod dotenv;
-#[doc(hidden)]
 pub mod engines;
 mod error;
 mod field;
@@ -24,7 +23,6 @@ mod merge;
 mod model;
 mod mounts;
 mod names;
-#[doc(hidden)]
 pub mod needs;
 mod node;
 mod order;
@@ -34,10 +32,8 @@ mod project;
 mod protection;
 mod relations;
 mod resources;
-#[doc(hidden)]
 pub mod schedule;
 mod service;
-#[doc(hidden)]
 pub mod shares;
 mod source;
 mod table;
@@ -72,7 +68,6 @@ pub fn load(source: &Source) -> Result<Project, Error> {
 ///
 /// # Errors
 /// If the files cannot be read or parsed, or have no services.
-#[doc(hidden)]
 pub fn survey(source: &Source) -> Result<(Project, Vec<String>), Error> {
     let report = Report::default();
     match project::read(source, &report) {

@@ -13,24 +13,20 @@ use crate::schedule::ScheduleSettings;
 
 /// An application: services, with the networks and volumes that they use.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Project {
     /// Its name: lower-case letters, digits, `_` and `-`.
     pub name: String,
     /// Whether the user has chosen that name. Otherwise it is that of its directory, which other projects may share.
-    #[doc(hidden)]
     pub has_explicit_name: bool,
     /// The absolute path from which relative paths start.
     pub directory: PathBuf,
     /// The enabled services, without those that have `engine: docker`.
     pub services: BTreeMap<String, Service>,
     /// Those.
-    #[doc(hidden)]
     pub in_docker: InDocker,
     /// The services whose profiles are all inactive.
     pub disabled: BTreeSet<String>,
     /// Those among them that have no replica instead. `up` removes their VMs.
-    #[doc(hidden)]
     pub scaled_to_zero: BTreeSet<String>,
     /// The networks that enabled services use, by their keys in the file.
     pub networks: BTreeMap<String, Network>,
@@ -39,20 +35,16 @@ pub struct Project {
     /// The services that share VMs.
     pub groups: Vec<Group>,
     /// Its scheduled snapshots.
-    #[doc(hidden)]
     pub snapshots: Option<ScheduleSettings>,
     /// What was accepted, but is not carried out as written. Each is one line.
     pub warnings: Vec<String>,
     /// Those of them that ask for no action, each with a text that stays the same when its line moves.
-    #[doc(hidden)]
     pub notices: BTreeMap<String, String>,
     /// What each enabled service asks of its host.
-    #[doc(hidden)]
     pub needs: BTreeMap<String, Needs>,
 }
 
 /// The services of a project that Docker Compose runs. Its [`services`](Project::services) have only the others.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct InDocker {
     /// Those that are enabled, each with the real names of its networks.
@@ -72,7 +64,6 @@ impl InDocker {
 
 /// Two or more services that share a VM.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Group {
     /// The one after which the VM is named, and then the others in the order of their starts.
     pub services: Vec<String>,
@@ -82,7 +73,6 @@ pub struct Group {
 
 /// A service. It has a VM of its own, unless it is in a [`Group`].
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Service {
     /// Its key in the file.
     pub name: String,
@@ -135,7 +125,6 @@ pub struct Service {
     /// The size of its `/dev/shm`.
     pub shm_bytes: Option<u64>,
     /// `oom_score_adj`, unless it is 0.
-    #[doc(hidden)]
     pub oom_score_adj: Option<i16>,
     /// Whether its root file system is read-only.
     pub read_only: bool,
@@ -155,24 +144,18 @@ pub struct Service {
     /// More entries for its `/etc/hosts`.
     pub extra_hosts: BTreeSet<(String, IpAddr)>,
     /// The names in its `extra_hosts` that stand for `host-gateway`.
-    #[doc(hidden)]
     pub host_aliases: BTreeSet<String>,
     /// The address that it asks for. The others in its VM are not open there.
-    #[doc(hidden)]
     pub address: Option<Address>,
     /// Whether more than its `ports` are open there.
-    #[doc(hidden)]
     pub opens_all_ports: bool,
     /// `network_mode: host`. It is then also in the network `default`.
     pub(crate) is_in_host_mode: bool,
     /// The paths at which it mounts `docker.sock`.
-    #[doc(hidden)]
     pub docker_sockets: Vec<String>,
     /// `x-lockstep.docker_socket`: whether they show all services of the cluster, or only those of its networks.
-    #[doc(hidden)]
     pub socket_shows_all: Option<bool>,
     /// Its `labels`.
-    #[doc(hidden)]
     pub labels: BTreeMap<String, String>,
     /// Its `x-lockstep`, with the defaults of the project's.
     pub protection: Protection,
@@ -180,7 +163,6 @@ pub struct Service {
 
 /// How an image is built.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Build {
     /// The absolute path of the context.
     pub context: PathBuf,
@@ -208,7 +190,6 @@ pub enum PullPolicy {
 
 /// A published port.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub struct Port {
     /// The host's address. `None`: all.
     pub host_ip: Option<IpAddr>,
@@ -222,7 +203,6 @@ pub struct Port {
 
 /// A volume in a service.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct VolumeMount {
     /// A key of [`Project::volumes`].
     pub volume: String,
@@ -236,7 +216,6 @@ pub struct VolumeMount {
 
 /// An entry of `volumes_from`.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct VolumesFrom {
     /// The other service.
     pub service: String,
@@ -246,7 +225,6 @@ pub struct VolumesFrom {
 
 /// A file or directory that is copied into a service's image.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct FileMount {
     /// Its contents.
     pub source: FileSource,
@@ -286,7 +264,6 @@ pub(crate) enum Declared {
 
 /// A health check. What is `None` comes from the image.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Healthcheck {
     /// The command.
     pub test: Option<Test>,
@@ -315,7 +292,6 @@ pub enum Test {
 
 /// What a service needs of another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Dependency {
     /// What it waits for.
     pub condition: Condition,
@@ -352,7 +328,6 @@ pub enum Restart {
 
 /// The settings of `x-lockstep`.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Protection {
     /// The number of backups: 0 or 1.
     pub backups: Option<u32>,
@@ -374,7 +349,6 @@ pub struct Protection {
 
 /// A network between services.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Network {
     /// Its real name: `PROJECT_KEY`, unless it has a `name` or is external.
     pub name: String,
@@ -387,7 +361,6 @@ pub struct Network {
 
 /// A named volume.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Volume {
     /// Its real name: `PROJECT_KEY`, unless it has a `name` or is external.
     pub name: String,
@@ -406,7 +379,6 @@ pub struct Volume {
 
 impl Project {
     /// Whether a service has networks, and all of them are internal.
-    #[doc(hidden)]
     pub fn is_internal(&self, service: &Service) -> bool {
         let is_internal = |key| self.networks.get(key).is_some_and(|network| network.is_internal);
         !service.networks.is_empty() && !service.is_in_host_mode && service.networks.keys().all(is_internal)

@@ -7,7 +7,6 @@ use crate::keys::{self, SERIAL_ADVICE};
 
 /// What a service asks of its host.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Needs {
     /// The paths that it mounts, without Docker's socket.
     pub binds: Vec<Bind>,
@@ -35,7 +34,6 @@ pub struct Needs {
 
 /// A mount of a path of the host.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Bind {
     /// It is absolute, and need not exist.
     pub path: PathBuf,

@@ -79,7 +79,6 @@ impl Port {
     ///
     /// # Errors
     /// With the reason, if a file could not have that entry.
-    #[doc(hidden)]
     pub fn parse_all(text: &str) -> Result<Vec<Port>, String> {
         let Some(Mapping { host_ip, mut published, targets, is_udp }) = parse_short(text) else {
             return Err(format!("expected {SHORT_SYNTAX}"));

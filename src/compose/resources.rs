@@ -151,7 +151,6 @@ fn anonymous_key(service: &str, target: &str) -> String {
 
 impl Project {
     /// The real name of a service's anonymous volume at `target`.
-    #[doc(hidden)]
     pub fn anonymous_volume(&self, service: &str, target: &str) -> String {
         format!("{}_{}", self.name, anonymous_key(service, target))
     }

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 /// Where a project comes from. Relative paths start at [`Self::working_directory`].
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Source {
     /// `--file`. If empty, the files are searched for.
     pub files: Vec<PathBuf>,
@@ -24,7 +23,6 @@ pub struct Source {
     /// The command's environment.
     pub environment: BTreeMap<String, String>,
     /// Whether mounted paths, files of variables and secrets may be missing, because the command creates no service.
-    #[doc(hidden)]
     pub tolerates_absence: bool,
 }
 

@@ -17,7 +17,6 @@ pub(crate) const RETRY: Duration = Duration::from_millis(500);
 
 /// What is wrong with a disk.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum Sickness {
     /// A write has not ended in time.
     #[error("its disk does not answer")]

@@ -35,7 +35,6 @@ pub mod peer;
 #[cfg(feature = "server")]
 pub mod raft;
 pub mod redact;
-mod released;
 #[cfg(feature = "server")]
 pub mod replica;
 #[cfg(feature = "server")]

@@ -37,14 +37,12 @@ static OVERRIDES: OnceLock<BTreeMap<u32, Address>> = OnceLock::new();
 
 /// Makes this process reach the members with these numbers here, and not where they were when they joined. The group
 /// could not agree on new addresses after all have changed. Only the first call has an effect.
-#[doc(hidden)]
 pub fn override_addresses(addresses: BTreeMap<u32, Address>) {
     let _ = OVERRIDES.set(addresses);
 }
 
 impl MemberId {
     /// Where this member is now, if the group has `stored` this address.
-    #[doc(hidden)]
     pub fn address(self, stored: &Address) -> &Address {
         OVERRIDES.get().and_then(|addresses| addresses.get(&self.id)).unwrap_or(stored)
     }

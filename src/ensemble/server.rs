@@ -239,7 +239,6 @@ impl<N: Net> Member<N> {
 
     /// Whether the member has ended because the others have lost changes that it has. It must not run again then: see
     /// [`note_divergence`](crate::stored::note_divergence).
-    #[doc(hidden)]
     pub fn has_diverged(&self) -> watch::Receiver<bool> {
         self.divergence.is_found.subscribe()
     }

@@ -21,7 +21,6 @@ use crate::tree::snapshot::SnapshotError;
 
 /// Why a member's directory cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum StoredError {
     /// A file is not as the member wrote it.
     #[error("{} is damaged ({reason})", path.display())]
@@ -156,14 +155,12 @@ pub fn create(directory: &Path, member: MemberId, address: Address, tree: &Tree)
 const DIVERGED: &str = "diverged";
 
 /// Notes that the member has changes which its group has lost. The group would overwrite them sooner or later.
-#[doc(hidden)]
 pub fn note_divergence(directory: &Path) -> Result<(), StoredError> {
     let path = directory.join(DIVERGED);
     File::create(&path).and_then(|_| File::open(directory)?.sync_all()).map_err(|error| unusable(&path, error))
 }
 
 /// Whether that was noted, and the member's files were not [put aside](put_aside) since.
-#[doc(hidden)]
 pub fn has_diverged(directory: &Path) -> bool {
     directory.join(DIVERGED).exists()
 }

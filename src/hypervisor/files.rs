@@ -7,7 +7,6 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 
 /// Makes a sparse file at least this long. Unlike a truncation, it cannot cut off what another process has just added.
-#[doc(hidden)]
 pub fn extend(file: &File, length: u64) -> std::io::Result<()> {
     let last = i64::try_from(length.saturating_sub(1)).map_err(std::io::Error::other)?;
     let _ = nix::fcntl::fallocate(file, nix::fcntl::FallocateFlags::empty(), last, 1);

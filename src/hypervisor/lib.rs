@@ -6,13 +6,13 @@
 //! | --- | --- |
 //! | [`output`] | prints results to standard output and messages to standard error |
 //! | [`units`] | sizes and times as people write them |
-//! | `settings` | declares settings, and finds them by the names of their options |
+//! | [`settings`](mod@settings) | declares settings, and finds them by the names of their options |
 //! | [`files`] | reads and replaces files that the user names |
 //! | [`status`] | the status of a host and its machine |
 //! | [`console_port`] | the messages of the port that carries console and control |
 //! | [`control`] | the operator's requests: status, commands and snapshots |
 //! | [`console`] | the guest's console over the network |
-//! | `stop` | stops a machine, and finds out whether its last writes were stored |
+//! | [`stop`] | stops a machine, and finds out whether its last writes were stored |
 //! | [`execution`] | runs the machine: records it live, replays a log, and switches between the two |
 //! | [`disk`] | the disk back end: image files, pending requests, writes that are held until released |
 //! | [`net`] | the network back end: TAP device, socket or published ports; packets that are held until released |
@@ -21,7 +21,6 @@
 //! | [`host`] | runs one host of a pair: threads, files and sockets for the machine and the protocol |
 //! | [`process`] | the I/O runtime and the signal handling of a command |
 //! | [`debug`] | debugs a recorded run with gdb, forwards and backwards |
-//! | `released` | keeps the items of earlier releases working |
 
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
 
@@ -41,10 +40,7 @@ pub mod keeper;
 pub mod migration;
 pub mod net;
 pub mod process;
-mod released;
-#[doc(hidden)]
 pub mod settings;
 pub mod status;
-#[doc(hidden)]
 pub mod stop;
 pub mod units;

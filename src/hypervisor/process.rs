@@ -49,7 +49,6 @@ static IS_SHUTDOWN: AtomicBool = AtomicBool::new(false);
 
 /// The host shuts down, and this process must wait for its VMs. It gets minutes for that, and ignores a further SIGTERM
 /// or SIGHUP: both its parent and the system send one.
-#[doc(hidden)]
 pub fn expect_shutdown() {
     IS_SHUTDOWN.store(true, SeqCst);
 }
@@ -189,7 +188,6 @@ pub async fn leave_on_signal(mut signals: Signals, control: Arc<HostControl>) {
 }
 
 /// Ends a replica at a signal as if it were killed.
-#[doc(hidden)]
 pub fn leave(kind: SignalKind) -> ! {
     note!("this replica ends at signal {}, without stopping its VM", kind.as_raw_value());
     // SAFETY: this only ends the process.

@@ -10,7 +10,6 @@ use anyhow::{Context, anyhow};
 ///
 /// A row is `field: Type => kind "option" "VALUE"`, where `kind` is a constructor of [`Setting`], and a flag has no
 /// `"VALUE"`. Its comment is the option's help.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! settings {
     ($(#[$attribute:meta])* pub struct $table:ident {$(

@@ -312,7 +312,6 @@ fn read(archive: &mut Plain, budget: &mut Budget) -> Result<Vec<(PathBuf, Entry)
 
 /// Calls `visit` with the path, the size and the contents of each regular file in a stream, in constant memory. The
 /// crate's reader loses the size of a file above 8 GiB that has a binary attribute.
-#[doc(hidden)]
 pub fn for_each_file(
     mut stream: impl Read,
     mut visit: impl FnMut(&[u8], u64, &mut dyn Read) -> anyhow::Result<()>,

@@ -40,7 +40,6 @@ pub fn add(tree: &mut Tree, from: &Path, to: &Path) -> anyhow::Result<()> {
 }
 
 /// Puts an empty directory where [`add`] would put its files, so that two trees are equal there.
-#[doc(hidden)]
 pub fn blank_out(tree: &mut Tree, place: &Path) {
     let is_directory = tree.resolve(place).is_some_and(|id| matches!(tree.node(id).kind, Kind::Directory(_)));
     let place = behind_links(tree, place, is_directory);

@@ -43,7 +43,6 @@ pub fn image(tree: &Tree) -> anyhow::Result<(PathBuf, bool)> {
 }
 
 /// The same for a caller that reads the whole image anyway. `open` must fail if the image is damaged.
-#[doc(hidden)]
 pub fn open<T>(tree: &Tree, open: impl Fn(&Path) -> anyhow::Result<T>) -> anyhow::Result<(PathBuf, bool, T)> {
     let directory = directory().context("nowhere to keep an image: neither XDG_CACHE_HOME nor HOME is set")?;
     create(&directory)?;
@@ -73,7 +72,6 @@ pub fn write(tree: &Tree, out: &Path) -> anyhow::Result<()> {
 }
 
 /// The same, with or without its [`rewritten`] programs.
-#[doc(hidden)]
 pub fn write_with(tree: &Tree, out: &Path, rewrites: bool) -> anyhow::Result<()> {
     write_beside(tree, out, rewrites)?.persist(out).map(drop).with_context(|| cannot_write(out))
 }

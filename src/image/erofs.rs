@@ -321,7 +321,6 @@ pub enum ReadError {
 }
 
 /// An image without its [appendix](super::rewritten).
-#[doc(hidden)]
 pub fn file_system(contents: &[u8]) -> &[u8] {
     let blocks = part::<Superblock>(contents, SUPERBLOCK as u64).ok().map(|superblock| superblock.blocks.get());
     blocks.and_then(|blocks| contents.get(..blocks as usize * BLOCK as usize)).unwrap_or(contents)

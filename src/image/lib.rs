@@ -14,18 +14,15 @@ pub mod container;
 mod digest;
 mod dpkg;
 pub mod erofs;
-#[doc(hidden)]
 pub mod extended;
 pub mod host;
 mod in_use;
-#[doc(hidden)]
 pub mod integrity;
 pub mod oci;
 pub mod program;
 pub mod reference;
 #[cfg(feature = "registry")]
 pub mod registry;
-#[doc(hidden)]
 pub mod rewritten;
 pub mod roots;
 pub mod scratch;

@@ -140,7 +140,6 @@ impl Roots {
 
     /// Overwrites a damaged image with an intact `copy`. Unlike a new file, that also reaches the machines that have it
     /// mapped. If it fails, the image is deleted, so that another can be added.
-    #[doc(hidden)]
     pub fn repair(&self, id: RootId, copy: &Path) -> io::Result<()> {
         let (path, mut copy) = (self.path(id), File::open(copy).map_err(|error| naming(copy, error))?);
         let mut image = File::options().write(true).open(&path).map_err(|error| naming(&path, error))?;

@@ -15,7 +15,6 @@ pub fn create(directory: &Path, prefix: &str) -> io::Result<NamedTempFile> {
 }
 
 /// Only deletes those files.
-#[doc(hidden)]
 pub fn delete_leftovers(directory: &Path, prefix: &str) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         // An empty one may be about to be locked.

@@ -43,7 +43,6 @@ impl Pulled {
     }
 
     /// Whether it is named by its digest, as an image is whose tag has moved on.
-    #[doc(hidden)]
     pub fn is_untagged(&self) -> bool {
         matches!(self.name.parse(), Ok(Reference { version: Version::Digest(_), .. }))
     }
@@ -174,7 +173,6 @@ impl Store {
     }
 
     /// Waits for running pulls. Later ones, and look-ups, wait while the result lives.
-    #[doc(hidden)]
     pub fn lock(&self) -> io::Result<Exclusive<'_>> {
         let file = self.lock_file()?;
         file.lock().map(|()| Exclusive { store: self, _lock: file })
@@ -182,7 +180,6 @@ impl Store {
 }
 
 /// The right to delete files of a store.
-#[doc(hidden)]
 pub struct Exclusive<'a> {
     store: &'a Store,
     _lock: File,

@@ -324,7 +324,6 @@ impl Tree {
     }
 
     /// Copies a directory of another tree to `path`, with all that is in it.
-    #[doc(hidden)]
     pub fn graft(&mut self, path: &Path, other: &Tree, directory: NodeId) {
         let bare = |id: NodeId| match &other.nodes[id] {
             Node { kind: Kind::Directory(_), permissions, user, group, modified } => {

@@ -15,7 +15,6 @@ use crate::machine::{Blank, Machine, MachineError, Tracking};
 use crate::stock::{StockError, StockMachine, is_stock};
 
 /// Why a machine of either kind cannot be made.
-#[doc(hidden)]
 #[derive(Debug, thiserror::Error)]
 pub enum AnyError {
     #[error(transparent)]
@@ -51,7 +50,6 @@ macro_rules! either {
 #[allow(missing_docs, reason = "`Machine` describes them")]
 impl AnyMachine {
     /// The machine of the kind that `boot` asks for. A stock machine takes no digests.
-    #[doc(hidden)]
     pub fn create(boot: &Boot, tracking: Tracking) -> Result<Self, AnyError> {
         match is_stock(boot) {
             true => Ok(AnyMachine::Stock(Box::new(StockMachine::new(boot)?))),
@@ -121,7 +119,6 @@ pub enum AnyBlank {
 
 impl AnyBlank {
     /// With zeroed memory.
-    #[doc(hidden)]
     pub fn create(boot: &Boot, tracking: Tracking) -> Result<Self, AnyError> {
         Ok(match is_stock(boot) {
             true => AnyBlank::Stock(Box::new(StockMachine::blank(boot, None)?)),
@@ -130,7 +127,6 @@ impl AnyBlank {
     }
 
     /// With the memory of a machine that has booted from `boot`, and will never run again. It takes no digests.
-    #[doc(hidden)]
     pub fn inherit(boot: &Boot, pages: &Pages) -> Result<Self, AnyError> {
         let ram = pages.bequeath();
         Ok(match is_stock(boot) {
@@ -159,7 +155,6 @@ impl AnyBlank {
     }
 
     /// Checks that the processors here accept `state`.
-    #[doc(hidden)]
     pub fn check_state(&mut self, state: &MachineState) -> Result<(), AnyError> {
         match self {
             AnyBlank::Deterministic(blank) => Ok(blank.check(state)?),
@@ -168,7 +163,6 @@ impl AnyBlank {
     }
 
     /// The machine that continues from `state`. The clocks of a stock machine make up for the state's `age` at once.
-    #[doc(hidden)]
     pub fn resume(self, state: &MachineState, age: Duration) -> Result<AnyMachine, AnyError> {
         match self {
             AnyBlank::Deterministic(blank) => Ok(blank.finish(state)?.into()),

@@ -3,10 +3,8 @@
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
-
-#[doc(hidden)]
-pub use crate::released::in_image::*;
 use anyhow::Context;
+use lockstep_image::host;
 use lockstep_image::tree::Tree;
 
 use crate::log::frame;

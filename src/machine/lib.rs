@@ -10,7 +10,6 @@
 //! | [`stock`] | the machine for stock Linux kernels: several vCPUs, no replay |
 //! | [`any`] | a machine of either kind |
 //! | [`image`] | opens root images: file systems for unmodified Linux programs |
-//! | `released` | keeps the items of earlier releases working |
 
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
 
@@ -19,5 +18,4 @@ pub mod image;
 pub mod log;
 pub mod machine;
 pub mod os;
-mod released;
 pub mod stock;

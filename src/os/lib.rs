@@ -1,6 +1,4 @@
 //! The threads and tasks of lockstep's processes: how they start, their priorities and their limits.
-//!
-//! This crate is for lockstep's other crates. The released paths of its modules are in `lockstep_machine::os`.
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
 
 pub mod confinement;

@@ -17,7 +17,6 @@ pub fn set_realtime_priority() -> bool {
 }
 
 /// The same for a thread that may be busy for long, so that it delays no heartbeat.
-#[doc(hidden)]
 pub fn set_lowest_realtime_priority() -> bool {
     set_round_robin(1)
 }

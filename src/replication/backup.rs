@@ -189,7 +189,6 @@ impl Backup {
     }
 
     /// The primary waits until the entries below this number are [executed](Input::Executed).
-    #[doc(hidden)]
     pub fn awaited(&self) -> Option<u64> {
         self.awaited
     }

@@ -51,7 +51,6 @@ pub trait Replica {
     fn on(&mut self, now: u64, input: Input, out: &mut Vec<Self::Action>);
 
     /// Sets how it works with the peer whose hello comes next. Both replicas must get the same value.
-    #[doc(hidden)]
     fn set_pairing(&mut self, _pairing: Pairing) {}
 
     /// When to call [`on`](Self::on) with [`Input::Tick`] at the latest, ns.
@@ -90,7 +89,6 @@ impl ReplicaCommon {
     }
 
     /// Whether the backup acknowledges only what it has reproduced.
-    #[doc(hidden)]
     pub fn is_verified(&self) -> bool {
         self.pairing == Pairing::Verified
     }

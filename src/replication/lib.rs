@@ -30,9 +30,7 @@
 pub mod backup;
 pub mod claim;
 pub mod common;
-#[doc(hidden)]
 pub mod coordinator;
-#[doc(hidden)]
 pub mod cut;
 pub mod fence;
 pub mod flow;
@@ -45,7 +43,7 @@ pub mod message;
 pub mod output_gate;
 pub mod phase;
 pub mod primary;
-mod released;
+mod marks;
 
 use lockstep_arbiter::{Claim, MAX_NAME, is_name};
 use message::{Goodbye, Refusal};
@@ -72,7 +70,6 @@ pub fn cpus_match(one: &str, other: &str, any_model: bool) -> bool {
 }
 
 /// Why a pair can trust its backup to continue what the primary has shown.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Pairing {
     /// The processors [match](cpus_match), so the backup will reproduce the log.
@@ -341,7 +338,6 @@ pub enum Suspicion {
 
 impl Suspicion {
     /// The fault that the backup has reported, if any.
-    #[doc(hidden)]
     pub fn backup_fault(&self) -> Option<message::BackupFault> {
         let Suspicion::Diverged { text, .. } = self else { return None };
         Some(message::BackupFault::decode(text))

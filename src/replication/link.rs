@@ -166,6 +166,3 @@ impl ChannelState {
         }
     }
 }
-
-#[doc(hidden)]
-pub use crate::released::in_link::*;

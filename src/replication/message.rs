@@ -22,7 +22,6 @@ mod fault;
 
 pub(super) use codec::clip;
 pub use codec::{ENTRIES_HEAD, Head, MessageError, TOKEN_BYTES};
-#[doc(hidden)]
 pub use fault::BackupFault;
 
 /// The version of this protocol that a replica sends.

@@ -57,14 +57,12 @@ impl OutputGate {
     }
 
     /// Outputs of entries from this number on wait for the disk.
-    #[doc(hidden)]
     pub fn stable(&self) -> u64 {
         self.stable
     }
 
     /// What the guest has flushed before this entry is stable, and the outputs of later ones wait (`u64::MAX`: none
     /// does). The disk's own gate is not told.
-    #[doc(hidden)]
     pub fn set_stable(&mut self, below: u64) {
         self.stable = below;
     }

@@ -162,7 +162,6 @@ impl Primary {
     }
 
     /// Stops waiting for the first backup. Returns the claim that lets the guest start, or `None` in any other state.
-    #[doc(hidden)]
     pub fn start_alone(&mut self) -> Option<Action> {
         if self.state != State::Waiting {
             return None;

@@ -32,11 +32,7 @@ const DELETED: usize = 1000;
 const MAY_GROW: &str = "may_grow";
 
 pub use self::known::{Known, Numbered};
-#[doc(hidden)]
 pub use self::writer::Writer;
-#[doc(hidden)]
-pub use crate::released::in_catalogue::*;
-
 /// A storage node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
@@ -96,7 +92,6 @@ impl VolumeRecord {
 
     /// What is left to do when the disks of all complete members are lost. A node that has left the chain keeps its
     /// copy, which can be recovered `in_cluster`.
-    #[doc(hidden)]
     pub fn last_resort(&self, name: &str, in_cluster: bool) -> String {
         if !in_cluster || self.nodes.iter().all(|node| self.chain.member(*node).is_some()) {
             return format!("run `lockstep volume delete --force {name}`, and import a backup");
@@ -120,7 +115,6 @@ pub struct Owner {
 }
 
 /// Who has given a volume its size.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SizedBy {
@@ -150,11 +144,9 @@ pub struct Catalogue {
     choices: BTreeMap<u64, Choice>,
     /// The volumes that do not grow by themselves. It is by name, so it also holds for a copy that replaces one. Release
     /// 0.7 drops it.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sized: BTreeMap<String, SizedBy>,
     /// Whom the nodes find slow. Release 0.7 drops it, and the nodes write it again.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Opinions::is_empty")]
     pub opinions: Opinions,
 }
@@ -327,7 +319,6 @@ impl Catalogue {
     }
 
     /// Gives a volume that no virtual machine names another name. Its nodes know it by its number.
-    #[doc(hidden)]
     pub fn rename(&mut self, old: &str, new: &str) -> Result<(), CatalogueError> {
         if self.volumes.contains_key(new) {
             return Err(CatalogueError::VolumeExists(new.into()));

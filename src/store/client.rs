@@ -209,14 +209,12 @@ impl ChainVolume {
 
     /// Whether a recent answer has promised room for a few MiB of [writes in order](Self::write_in_order). Nodes of
     /// release 0.4 promise nothing, and neither does a chain that has one of them.
-    #[doc(hidden)]
     pub fn promises_room(&self) -> bool {
         boot_clock_ns() < self.promised_until_ns.load(SeqCst)
     }
 
     /// Makes writes of at most [`MAX_DATA`] bytes stable: offset and data. Whatever fails meanwhile, the volume has a
     /// prefix of them. They wait for room if the promised one is gone.
-    #[doc(hidden)]
     pub async fn write_in_order(&self, writes: Vec<(u64, Bytes)>) -> io::Result<()> {
         if writes.is_empty() {
             return Ok(());

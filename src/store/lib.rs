@@ -28,17 +28,13 @@ mod clock;
 #[cfg(feature = "node")]
 pub mod daemon;
 mod extents;
-#[doc(hidden)]
 pub mod growth;
 pub mod link;
 pub mod machine_log;
-#[doc(hidden)]
 pub mod marks;
 pub mod nbd;
-mod released;
 pub mod space;
 pub mod transfer;
-#[doc(hidden)]
 pub mod uncached;
 pub mod users;
 pub mod volume;

@@ -170,7 +170,6 @@ pub async fn health_of(node: &NodeRecord) -> Option<(NodeState, DiskHealth)> {
 
 /// The machine logs of which the node at `address` has begun a new copy, each with the identity of that copy. `None`: it
 /// does not say, like those of release 0.4.
-#[doc(hidden)]
 pub async fn new_copies(address: String) -> Option<BTreeMap<u64, NodeId>> {
     let mut stream = call(Some(address), Caller::State).await.ok()?;
     let (_, extension, _) = read_extended::<NodeState, (DiskHealth, _)>(&mut stream).await.ok()?;
@@ -179,7 +178,6 @@ pub async fn new_copies(address: String) -> Option<BTreeMap<u64, NodeId>> {
 
 /// The state of a node, and its copies that may have to be compared, by volume. Those of release 0.7 name none. `None`:
 /// it does not answer.
-#[doc(hidden)]
 pub async fn copies(node: &NodeRecord) -> Option<(NodeState, BTreeMap<u64, CopyState>)> {
     let mut stream = call(Some(node.address.clone()), Caller::State).await.ok()?;
     let (state, extension, _) =
@@ -196,7 +194,6 @@ pub(crate) async fn room(node: &NodeRecord) -> Option<Option<u64>> {
 }
 
 /// The features of the node at `address`. `None`: it does not say.
-#[doc(hidden)]
 pub async fn features(address: String) -> Option<Features> {
     let mut stream = call(Some(address), Caller::Version).await.ok()?;
     let (version, announced, _) = read_extended::<String, String>(&mut stream).await.ok()?;
@@ -301,9 +298,6 @@ async fn talk<T: Serialize, R: DeserializeOwned>(
         ended = writing => ended,
     }
 }
-
-#[doc(hidden)]
-pub use crate::released::in_link::*;
 
 #[cfg(test)]
 mod tests {

@@ -83,7 +83,6 @@ impl Known {
     }
 
     /// Reads the mark of a volume or log. [`Version::ZERO`]: it has none.
-    #[doc(hidden)]
     pub async fn mark(&self, number: u64) -> Result<Version, CatalogueError> {
         Ok(self.held_marks().await?.get(&number).copied().unwrap_or_default())
     }
@@ -95,7 +94,6 @@ impl Known {
     }
 
     /// Raises marks, and removes those of deleted volumes and logs, and of removed nodes.
-    #[doc(hidden)]
     pub async fn raise_marks(&self, raised: Marks) -> Result<(), CatalogueError> {
         let (Some(value), newest) = (self.marks(), self.newest()) else { return Ok(()) };
         let raise = move || {

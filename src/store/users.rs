@@ -19,7 +19,6 @@ const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Whether a volume is in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Use {
     /// No process is connected.
     Unused,

@@ -161,7 +161,6 @@ pub struct NodeState {
 /// The condition of a node's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum DiskHealth {
     /// It completes writes, however slowly, and has room.
     Ok,
@@ -196,7 +195,6 @@ pub struct VolumeState {
 }
 
 /// The history of a node's copy of a volume.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyState {
     /// `None` while all the volume's nodes are in its chain.

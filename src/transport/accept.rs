@@ -121,9 +121,6 @@ pub fn with_write_timeout<W: AsyncWrite>(writer: W) -> TimedWriter<W> {
     Box::pin(writer)
 }
 
-#[doc(hidden)]
-pub use crate::released::in_accept::*;
-
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};

@@ -18,9 +18,6 @@ use crate::tls::{self, Identity};
 use crate::{Keys, Role, Service, Stream};
 
 pub use crate::key_file::ID_LETTERS;
-#[doc(hidden)]
-pub use crate::released::in_enrolment::*;
-
 /// The service of a host's port for newcomers and members.
 const SERVICE: Service = Service::ArbiterClients;
 

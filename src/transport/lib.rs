@@ -12,12 +12,10 @@
 pub mod accept;
 #[cfg(feature = "tls")]
 pub mod authority;
-#[doc(hidden)]
 #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "only encrypted streams defer answers"))]
 pub mod deferral;
 #[cfg(feature = "tls")]
 pub mod enrolment;
-#[doc(hidden)]
 pub mod features;
 pub mod roster;
 #[cfg(feature = "tls")]
@@ -35,7 +33,6 @@ mod local;
 #[cfg(feature = "tls")]
 mod pacing;
 mod program;
-mod released;
 mod socket;
 #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "there are no encrypted streams then"))]
 mod stream;

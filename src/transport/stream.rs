@@ -94,7 +94,6 @@ impl Stream {
     }
 
     /// Lets `deferral` decide when answers wake the reader, if the connection has checked certificates by now.
-    #[doc(hidden)]
     pub fn defer_answers(&mut self, deferral: &Deferral) {
         if let State::Tls(stream) = &mut self.0 {
             tls::defer(stream, deferral.clone());

@@ -48,14 +48,12 @@ impl Timer {
     }
 
     /// The same, but it may return sooner. So a deadline that each message moves away rarely costs a system call.
-    #[doc(hidden)]
     pub async fn by(&mut self, at_ns: u64) {
         let is_far = |set_to_ns: &u64| *set_to_ns > now_ns() + ABOUT_TO_EXPIRE_NS;
         self.until(self.set_to_ns.filter(is_far).map_or(at_ns, |set_to_ns| set_to_ns.min(at_ns))).await;
     }
 
     /// Keeps the timer of a cancelled wait from waking its thread.
-    #[doc(hidden)]
     pub fn stop(&mut self) {
         if let (Some(descriptor), Some(_)) = (&self.descriptor, self.set_to_ns.take()) {
             // At worst it expires in vain.

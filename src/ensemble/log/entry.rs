@@ -41,9 +41,6 @@ fn config() -> impl bincode::config::Config {
     bincode::config::standard().with_limit::<MAX_COLD>()
 }
 
-#[doc(hidden)]
-pub use crate::released::in_entry::*;
-
 /// Encodes a rare value with bincode.
 pub fn to_bincode(value: &impl Serialize) -> Vec<u8> {
     bincode::serde::encode_to_vec(value, config()).expect("plain words and numbers")

@@ -287,6 +287,3 @@ impl<N> Links<N> {
         self.answered.lock().unwrap_or_else(PoisonError::into_inner).get(&member).map(Instant::elapsed)
     }
 }
-
-#[doc(hidden)]
-pub use crate::released::in_link::*;

@@ -193,6 +193,3 @@ pub fn would_vote<N>(core: &Core<N>, candidate: Option<MemberId>, pre_vote: PreV
         PreVoteAnswer::Against
     }
 }
-
-#[doc(hidden)]
-pub use crate::released::in_election::*;

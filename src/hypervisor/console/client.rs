@@ -284,7 +284,6 @@ impl Client {
     }
 
     /// The same. With a `vm`, it attaches to no other.
-    #[doc(hidden)]
     pub fn start_for(vm: Option<&str>, options: Options) -> Result<Client, ClientError> {
         let addresses = options.hosts.borrow().clone();
         if addresses.is_empty() {

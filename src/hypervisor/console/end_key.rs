@@ -4,7 +4,6 @@ const CTRL_D: u8 = 4;
 
 /// Looks at the input of a console, one read after the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum EndKey {
     /// The input comes from a keyboard, so every Ctrl-D is the key.
     Typed,

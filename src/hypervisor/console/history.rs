@@ -218,9 +218,6 @@ impl Scrollback {
     }
 }
 
-#[doc(hidden)]
-pub use crate::released::in_history::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

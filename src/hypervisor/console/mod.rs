@@ -12,7 +12,6 @@
 //! host where it stopped on the old one. [`history`], [`input`] and [`session`] do no I/O; [`buffer`] synchronises the
 //! threads; [`server`] and [`client`] transfer the bytes.
 
-#[doc(hidden)]
 pub mod archive;
 pub mod buffer;
 pub mod client;
@@ -30,6 +29,3 @@ pub mod state;
 pub mod stored;
 pub mod terminal;
 pub mod times;
-
-#[doc(hidden)]
-pub use crate::released::in_console::*;

@@ -18,9 +18,7 @@ use crate::console_port::wire::{
     Answer, Attach, Attached, ClientMessage, Command, NotLive, PAYLOAD_MAX, Purpose, Reader, Refusal, ServerMessage,
     WireError,
 };
-use crate::control::handler::Tunnel;
-#[doc(hidden)]
-pub use crate::control::handler::{ControlError, ControlHandler, Pending, Requester};
+use crate::control::handler::{ControlHandler, Pending, Requester, Tunnel};
 use crate::status::Role;
 use crate::status::Status;
 use crate::status::details::Details;

@@ -68,7 +68,6 @@ impl From<io::Error> for DialError {
 /// A console port, and the VM that a client expects there. A record can outlive its replica, and the port may then be
 /// another VM's.
 #[derive(Clone, Copy, Debug)]
-#[doc(hidden)]
 pub struct Port<'a> {
     /// `HOST:PORT`.
     pub address: &'a str,

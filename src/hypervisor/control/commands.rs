@@ -15,7 +15,6 @@ pub const SWITCH_PATIENCE: Duration = Duration::from_secs(15);
 /// No host has accepted a command. The text has the answer of each.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-#[doc(hidden)]
 pub struct NotAccepted(String);
 
 /// Exchanges the roles of a pair, and returns the answer.
@@ -35,7 +34,6 @@ pub async fn ask(addresses: &[String], command: Command, patience: Duration) -> 
 
 /// The console ports of a machine's hosts.
 #[derive(Clone, Copy, Debug)]
-#[doc(hidden)]
 pub struct Ports<'a> {
     /// `HOST:PORT` of each.
     pub addresses: &'a [String],
@@ -83,6 +81,3 @@ impl<'a> Ports<'a> {
         Err(NotAccepted(refusals.join("; ")).into())
     }
 }
-
-#[doc(hidden)]
-pub use crate::stop::{begin_stop, stop_at};

@@ -20,46 +20,38 @@ pub trait ControlHandler: Send + Sync {
     /// The status of this host and its machine.
     fn status(&self) -> Status;
     /// Why the guest runs in safe mode, if it does.
-    #[doc(hidden)]
     fn safe_mode_cause(&self) -> Option<SafeModeCause> {
         None
     }
     /// The snapshots that this host makes for the machine log, if it does.
-    #[doc(hidden)]
     fn snapshot_status(&self) -> Option<SnapshotStatus> {
         None
     }
     /// Whether the guest has ended here without all of its writes.
-    #[doc(hidden)]
     fn has_lost_writes(&self) -> bool {
         false
     }
     /// How the guest gets along with other processors.
-    #[doc(hidden)]
     fn pair_status(&self) -> PairStatus {
         PairStatus::default()
     }
 
     /// The guest's own address, if this host runs it.
-    #[doc(hidden)]
     fn address(&self) -> Option<std::net::Ipv4Addr> {
         None
     }
 
     /// What is wrong with that address.
-    #[doc(hidden)]
     fn address_fault(&self) -> Option<AddressFault> {
         None
     }
 
     /// What the guest has last told this host of its inodes.
-    #[doc(hidden)]
     fn volume_inodes(&self) -> VolumeInodes {
         VolumeInodes::new()
     }
 
     /// What lists show of the guest.
-    #[doc(hidden)]
     fn description(&self) -> Description {
         Description::default()
     }
@@ -71,7 +63,6 @@ pub trait ControlHandler: Send + Sync {
         Err(ControlError::NotPossible("this host takes no snapshots"))
     }
     /// Holds the guest's disk writes.
-    #[doc(hidden)]
     fn hold_writes(&self) -> Result<Box<dyn HeldWrites>, ControlError> {
         Err(ControlError::NotPossible("this host cannot hold writes"))
     }

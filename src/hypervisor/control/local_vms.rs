@@ -16,7 +16,6 @@ fn prefix(name: &str) -> String {
 }
 
 /// The address at which this host reaches a console port.
-#[doc(hidden)]
 pub fn reachable(mut console: SocketAddr) -> SocketAddr {
     if console.ip().is_unspecified() {
         console.set_ip(if console.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
@@ -41,7 +40,6 @@ fn announced(prefix: &str) -> Vec<String> {
 }
 
 /// The console ports of all VMs of this user.
-#[doc(hidden)]
 pub fn all() -> Vec<String> {
     announced(NAMESPACE)
 }

@@ -3,7 +3,6 @@
 
 pub mod commands;
 pub mod handler;
-#[doc(hidden)]
 pub mod hold;
 pub mod local_vms;
 pub mod request;

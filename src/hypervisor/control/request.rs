@@ -47,7 +47,6 @@ pub async fn status(address: &str, patience: Duration) -> Result<Status, Request
 }
 
 /// The same, with its details.
-#[doc(hidden)]
 pub async fn details(address: &str, patience: Duration) -> Result<(Status, Details), RequestError> {
     Port::at(address).details(patience).await
 }

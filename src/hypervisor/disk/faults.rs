@@ -87,25 +87,6 @@ impl FromStr for FaultSpec {
     }
 }
 
-/// Kept for programs that name it. [`Random`] gives the same numbers.
-#[doc(hidden)]
-#[derive(Clone, Debug)]
-pub struct Dice(Random);
-
-impl Dice {
-    pub fn new(seed: u64) -> Self {
-        Dice(Random::new(seed))
-    }
-
-    pub fn roll(&mut self) -> u64 {
-        self.0.next_u64()
-    }
-
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.0.below(bound)
-    }
-}
-
 fn happens(random: &mut Random, probability: f64) -> bool {
     probability > 0.0 && (random.next_u64() >> 11) as f64 / ((1u64 << 53) as f64) < probability
 }

@@ -53,7 +53,6 @@ pub trait Fencing: Send + Sync {
 
     /// This host is to restore its VM. Returns who else may have changed the image last, if its metadata does not say
     /// so. Otherwise [`take`](Self::take) fails if that happens later.
-    #[doc(hidden)]
     fn begin_restore(&self) -> Option<Writer> {
         None
     }

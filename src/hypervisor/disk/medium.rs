@@ -20,7 +20,6 @@ use crate::status::space::VolumeInodes;
 use crate::status::{VolumeStatus, VolumeUsage};
 
 /// Where a write goes.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
     /// To the storage.
@@ -70,20 +69,17 @@ pub trait Medium: Send + Sync {
     }
 
     /// Whether it has promised room for the next few MiB of [writes in order](Self::write_in_order).
-    #[doc(hidden)]
     fn promises_room(&self) -> bool {
         false
     }
 
     /// Where a write of this range goes.
-    #[doc(hidden)]
     fn place(&self, _at: u64, _length: u64) -> Place {
         Place::Stored
     }
 
     /// Makes writes stable: position and data. Whatever fails meanwhile, the medium has a prefix of them. Fails with
     /// [`Unsupported`](io::ErrorKind::Unsupported) where that needs a flush after each.
-    #[doc(hidden)]
     fn write_in_order(&self, _writes: &[(u64, &[u8])]) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
@@ -108,7 +104,6 @@ pub trait Medium: Send + Sync {
     }
 
     /// Their inodes.
-    #[doc(hidden)]
     fn inodes(&self) -> VolumeInodes {
         VolumeInodes::new()
     }

@@ -86,7 +86,6 @@ impl DiskPort {
     }
 
     /// The same. Of its named volumes, those whose names `grows` accepts grow by themselves.
-    #[doc(hidden)]
     pub fn open_growing(spec: &DiskSpec, owner: Owner, grows: &dyn Fn(&str) -> bool) -> Result<Arc<Self>, DiskError> {
         let Opened { image, parts, locks, metadata, metadata_path, fences, seen, contents } =
             open_growing(spec, owner, grows)?;

@@ -50,10 +50,8 @@ pub trait Console: Send + Sync {
     /// The result of the guest's health check has changed, live or in a replay.
     fn health(&self, _health: Option<Health>) {}
     /// The live guest shows these states of its containers. `_is_inherited`: another host may have seen them already.
-    #[doc(hidden)]
     fn containers(&self, _text: &str, _is_inherited: bool) {}
     /// The live guest shows this use of its memory.
-    #[doc(hidden)]
     fn memory(&self, _memory: Option<GuestMemory>) {}
     /// Waits at most this long until the guest may write more to its streams. False: it may not yet.
     fn wait_for_readers(&self, _patience: Duration) -> bool {
@@ -61,7 +59,6 @@ pub trait Console: Send + Sync {
     }
     /// Lets outputs wait for `_disk`, live or in a replay. It must be asked under the lock of the gate, because another
     /// thread opens that.
-    #[doc(hidden)]
     fn wait_for_disk(&self, _disk: &dyn Disk) {}
 }
 
@@ -76,10 +73,8 @@ pub trait Network: Send + Sync {
     /// The replayed guest sent `packets`, which is `entry` in the log.
     fn replayed_sent(&self, entry: u64, packets: &Packets);
     /// See [`Console::wait_for_disk`].
-    #[doc(hidden)]
     fn wait_for_disk(&self, _disk: &dyn Disk) {}
     /// [`HostEvents::wait`] for a guest that has room for packets. It may return without an event.
-    #[doc(hidden)]
     fn wait(&self, events: &HostEvents, input_room: bool) {
         events.wait(input_room, true);
     }
@@ -110,32 +105,26 @@ pub trait Disk: Send + Sync {
         true
     }
     /// Whether something waits until the entry of these requests is released. Called before they are submitted.
-    #[doc(hidden)]
     fn is_awaited(&self, requests: &Requests) -> bool {
         // Reads and flushes are carried out at once.
         let is_output = |operation: &Operation| operation.changes() && *operation != Operation::Flush;
         self.holds_changes() && requests.iter().any(|request| is_output(&request.operation))
     }
     /// The same for the entry of the completions that were just taken.
-    #[doc(hidden)]
     fn awaits_completions(&self) -> bool {
         false
     }
     /// The outputs of entries from this number on wait, because they follow a flush of early writes that are not stable.
-    #[doc(hidden)]
     fn stable_below(&self) -> u64 {
         u64::MAX
     }
     /// Whether there are writes that have completed early, and not yet in the ordinary way.
-    #[doc(hidden)]
     fn has_early_writes(&self) -> bool {
         false
     }
     /// The writes that have not completed yet will not complete early.
-    #[doc(hidden)]
     fn complete_late(&self) {}
     /// [`take`](Self::take) for a guest that has ended. Waits at most this long.
-    #[doc(hidden)]
     fn take_after_end(&self, _patience: Duration) -> Option<Completions> {
         None
     }

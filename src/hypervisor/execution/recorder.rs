@@ -40,20 +40,16 @@ pub trait Log {
         self.append(entry)
     }
     /// Appends an entry whose acknowledgement is awaited, whatever its kind.
-    #[doc(hidden)]
     fn append_awaited(&mut self, entry: &Entry) -> Result<u64, Halt> {
         self.append(entry)
     }
     /// The last entry has a flush of early writes, for which later outputs wait.
-    #[doc(hidden)]
     fn flushed(&mut self) {}
     /// Whether something waits for any next entry. Asked after [`HostEvents::interrupt`].
-    #[doc(hidden)]
     fn wants_entry(&mut self) -> bool {
         false
     }
     /// The guest has ended. Only completions of its writes and the end itself follow.
-    #[doc(hidden)]
     fn ends(&mut self) {}
     /// The guest waits, so no entry follows soon.
     fn idle(&mut self) {}

@@ -38,12 +38,10 @@ pub trait Source {
     /// The owner of the machine has requested a stop.
     fn abandoned(&self) -> bool;
     /// Whether the guest has run for much too long without reaching the next entry.
-    #[doc(hidden)]
     fn is_stuck(&self) -> bool {
         false
     }
     /// What follows from a divergence in a pair. [`Halt::EndOfLog`]: the machine goes live from there.
-    #[doc(hidden)]
     fn on_divergence(&mut self, divergence: Box<Divergence>) -> Halt {
         Halt::Diverged(divergence)
     }

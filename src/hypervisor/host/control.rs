@@ -114,7 +114,6 @@ impl Summary {
 }
 
 /// What a replica is told when it starts.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default)]
 pub struct ReplicaSettings {
     /// Those of its pair, until it becomes a backup.
@@ -337,7 +336,6 @@ impl HostControl {
     }
 
     /// Only the first call has an effect, and only before the host runs.
-    #[doc(hidden)]
     pub fn set_settings(&self, settings: ReplicaSettings) {
         let _ = self.settings.set(settings);
     }
@@ -351,7 +349,6 @@ impl HostControl {
     }
 
     /// Says what this host has booted.
-    #[doc(hidden)]
     pub fn set_image(&self, image: Option<String>) {
         *self.image.lock().unwrap_or_else(PoisonError::into_inner) = image;
     }
@@ -435,7 +432,6 @@ impl HostControl {
     }
 
     /// The same because the host shuts down. No backup learns of that end, so the VM counts as lost with its host.
-    #[doc(hidden)]
     pub fn shut_down(&self) {
         self.is_shutting_down.store(true, SeqCst);
         self.ask(Request::Operate(Operation::Resume));
@@ -447,7 +443,6 @@ impl HostControl {
     }
 
     /// Lets a guest that waits for its first backup start without one.
-    #[doc(hidden)]
     pub fn start_alone(&self) {
         self.starts_alone.store(true, SeqCst);
     }

@@ -24,7 +24,6 @@ pub mod name_in_use;
 pub mod outgoing;
 pub mod pair;
 mod pair_error;
-#[doc(hidden)]
 pub mod pair_settings;
 mod primary;
 mod relief;
@@ -43,7 +42,6 @@ use lockstep_machine::machine::MachineError;
 use lockstep_machine::machine::interface::{EndReason, Halt};
 use lockstep_replication::StopReason;
 
-#[doc(hidden)]
 pub use self::pair_error::PairError;
 use crate::disk::DiskError;
 

@@ -89,7 +89,6 @@ pub struct PairEnd {
 }
 
 /// Runs a host of a pair until its machine has ended or the protocol stops the host.
-#[doc(hidden)]
 pub async fn run_host(site: HostConfig, start: Start) -> Result<PairEnd, PairError> {
     let rejoin = site.rejoin;
     let HostConfig { me, settings, log_settings, transfer, backends, control, arbiter, listener, peers, .. } = site;
@@ -267,6 +266,3 @@ fn outcome(host: &HostState) -> Outcome {
         (_, stopped) => Outcome::Stopped(stopped.unwrap_or(StopReason::Operator)),
     }
 }
-
-#[doc(hidden)]
-pub use crate::released::in_pair::*;

@@ -238,9 +238,6 @@ fn bytes_of(written: &[u64]) -> u64 {
     written.iter().map(|word| u64::from(word.count_ones())).sum::<u64>() * PAGE as u64
 }
 
-#[doc(hidden)]
-pub use crate::released::in_precopy::*;
-
 /// Encodes pages and pieces of the disk into chunks.
 struct Copier<'a, D> {
     packer: Packer,

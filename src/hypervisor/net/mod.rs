@@ -18,7 +18,6 @@
 
 pub mod announce;
 pub mod forwarded;
-#[doc(hidden)]
 pub mod lan;
 pub mod link;
 pub mod pcap;

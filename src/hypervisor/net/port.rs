@@ -200,7 +200,6 @@ impl Port {
     }
 
     /// Adds the guest's own address to user-mode networking. Call this before [`configure`](Self::configure).
-    #[doc(hidden)]
     pub fn attach(&self, lan: Lan) {
         let lan = self.lan.get_or_init(|| Arc::new(lan)).clone();
         self.wire().attach(Box::new(LanLink(lan, vec![0; Packets::MAX_PACKET].into())));
@@ -226,7 +225,6 @@ impl Port {
     }
 
     /// Sets what answers at the guest's `docker.sock`.
-    #[doc(hidden)]
     pub fn set_docker_api(&self, server: docker::Server) {
         _ = self.service.docker_api.set(server);
     }

@@ -11,7 +11,6 @@ use super::space::{GuestMemory, VolumeInodes};
 /// See the module. Hosts of earlier releases give none of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Details {
     /// What runs the guest on this host: `kvm` or `process`.
     pub backend: Option<String>,
@@ -39,20 +38,16 @@ pub struct Details {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub guest_memory: Option<GuestMemory>,
     /// The inodes of its named volumes, likewise.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "VolumeInodes::is_empty")]
     pub volume_inodes: VolumeInodes,
     /// How the guest gets along with other processors.
-    #[doc(hidden)]
     #[serde(flatten)]
     pub pair: PairStatus,
     /// What lists show of the guest.
-    #[doc(hidden)]
     pub description: Description,
 }
 
 /// How a guest gets along with other processors.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PairStatus {
@@ -65,7 +60,6 @@ pub struct PairStatus {
 }
 
 /// What lists show of a guest.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Description {

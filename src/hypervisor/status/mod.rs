@@ -7,19 +7,14 @@ use lockstep_replication::phase::Phase;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-#[doc(hidden)]
 pub mod address;
 mod arbiter;
 mod backends;
-#[doc(hidden)]
 pub mod details;
 pub mod histogram;
-#[doc(hidden)]
 pub mod kernel;
 mod log;
-#[doc(hidden)]
 pub mod services;
-#[doc(hidden)]
 pub mod space;
 mod usage;
 
@@ -262,7 +257,6 @@ pub(crate) const ONLY_JOIN_WAITS: &str = " (only a new backup waits)";
 
 impl Status {
     /// What this host waits for, if that keeps it from doing its work.
-    #[doc(hidden)]
     pub fn blocked_by(&self) -> Option<&str> {
         self.waits_for.as_deref().filter(|it| !it.ends_with(ONLY_JOIN_WAITS))
     }
@@ -273,7 +267,6 @@ impl Status {
     }
 
     /// What preemptions have logged, if they dominated the guest in the last second.
-    #[doc(hidden)]
     pub fn dominant_preemptions(&self) -> Option<&LogKindStatus> {
         const MIN_BYTES_PER_S: u64 = 10_000_000;
         /// Pages that compress well still take time. An entry has up to 48.

@@ -12,7 +12,6 @@ const MAX_CHANGES: usize = 64;
 /// The state of one service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ServiceStatus {
     /// Its name.
     pub name: String,
@@ -29,7 +28,6 @@ pub struct ServiceStatus {
     /// The result of its health check.
     pub health: Option<Health>,
     /// When it has last started, in nanoseconds since 1970, if this host has run the VM then.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub started_ns: Option<u64>,
 }

@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 
-#[doc(hidden)]
 pub use self::agent::agent_for;
 pub use self::challenge::Challenge;
 use self::client::Client;

@@ -48,7 +48,6 @@ const DISK_EARLY: u64 = 9;
 
 /// A batch of a machine log that counts as one entry: the entries after it do not continue those before it, and need a
 /// later snapshot. Decoders refuse it.
-#[doc(hidden)]
 pub const CUT: &[u8] = &[EXTENDED, 10];
 
 /// The operator's commands, each at the index that is its number in the log.
@@ -115,7 +114,6 @@ impl Encoder {
     }
 
     /// The encoder after a [`CUT`] that follows so many entries, for a guest whose clock shows `clock_ns`.
-    #[doc(hidden)]
     pub fn after_cut(entries: u64, clock_ns: u64) -> Self {
         Encoder { state: State { entries: entries + 1, clock_ns, ..State::default() } }
     }

@@ -7,12 +7,10 @@ use std::sync::OnceLock;
 use super::vcpu::{self, KvmError};
 
 /// The environment variable that names a back end.
-#[doc(hidden)]
 pub const VARIABLE: &str = "LOCKSTEP_BACKEND";
 
 /// What runs a guest's instructions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Backend {
     /// `/dev/kvm`.
     Kvm,
@@ -57,7 +55,6 @@ impl Backend {
     }
 
     /// What to tell the user if the back end is `process` only because KVM is not usable.
-    #[doc(hidden)]
     pub fn fallback() -> Option<String> {
         Self::current();
         NO_KVM.get().map(|why| format!("guests run on the back end `process`, because KVM is not usable ({why})"))

@@ -111,13 +111,11 @@ pub struct Completion {
 const EARLY: u64 = 1 << 63;
 
 /// The most writes that have completed early and are not stable, and their bytes.
-#[doc(hidden)]
 pub const MAX_EARLY: (usize, usize) = (512, 4 << 20);
 
 impl Completion {
     /// The guest learns that the write `id` is done before it is stable. For the host, the write stays in flight until
     /// its ordinary completion. A batch has only early completions, or none.
-    #[doc(hidden)]
     pub fn early(id: u64) -> Self {
         Completion { id: id | EARLY, outcome: Outcome::Done }
     }

@@ -282,7 +282,6 @@ pub fn difference_in_kind(guest: &[CpuidLeaf], host: &CpuId) -> Option<String> {
 }
 
 /// What besides the model must be equal for two hosts to execute alike, such as `kvm` or `process+efficiency-cores`.
-#[doc(hidden)]
 pub fn kind_of_host() -> String {
     let (kind, backend) = (super::processors::host_kind(), Backend::current());
     let name = if backend == Backend::Kvm && kind & host::SOFTWARE != 0 { "pvm" } else { backend.name() };

@@ -163,7 +163,6 @@ pub enum Until {
 }
 
 /// A request to end the guest, which has not reached it.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EndRequest {
     /// It waits for the next execution point.
@@ -194,14 +193,12 @@ pub trait Inputs {
     /// Answers the guest's question at `at`.
     fn answer(&mut self, at: ExecutionPoint, question: Question) -> Result<u64, Halt>;
     /// The value that all hosts use where this one has `_own`. The log has it as entropy, so a replay needs nothing else.
-    #[doc(hidden)]
     fn agree(&mut self, at: ExecutionPoint, _own: u64) -> Result<u64, Halt> {
         self.answer(at, Question::Entropy)
     }
 
     /// The last event was a preemption of a guest with other memory, so nothing of it was loaded. `Ok`: the machine
     /// goes on from `at`.
-    #[doc(hidden)]
     fn refuse_preemption(&mut self, at: ExecutionPoint) -> Result<(), Halt> {
         Err(Halt::Failed { what: "replay the log", source: format!("memory differs at {at}").into() })
     }
@@ -211,7 +208,6 @@ pub trait Inputs {
     /// Called before each [`event`](Self::event).
     fn observe(&mut self, _kernel: KernelState) {}
     /// So is this. `_read` gives the [states of the containers](lockstep_abi::streams::CONTAINERS) with this version.
-    #[doc(hidden)]
     fn observe_containers(&mut self, _version: u64, _read: &dyn Fn() -> String) {}
     /// The next event to be delivered at exactly `at`.
     fn event(&mut self, at: ExecutionPoint, ready: Readiness) -> Result<Option<Event>, Halt>;
@@ -223,15 +219,12 @@ pub trait Inputs {
         false
     }
     /// Called at each tick of a guest that has vitals.
-    #[doc(hidden)]
     fn observe_vitals(&mut self, _vitals: &Vitals) {}
     /// The vCPU's processor time, for the watchdog. `None` in a replay.
-    #[doc(hidden)]
     fn used_ns(&self) -> Option<u64> {
         None
     }
     /// Whether the guest is to end. Never in a replay.
-    #[doc(hidden)]
     fn end_request(&self) -> Option<EndRequest> {
         None
     }
@@ -267,7 +260,6 @@ pub trait Outputs {
     /// The guest sent `requests` to its disk at `at`; never none. The implementation may take them out.
     fn disk(&mut self, at: ExecutionPoint, requests: &mut Requests) -> Result<(), Halt>;
     /// A reset has dropped the disk's requests in flight.
-    #[doc(hidden)]
     fn disk_has_forgotten(&mut self) {}
     /// The state at `at`, requested by [`Event::Capture`]. Guest memory does not change until this returns, so it
     /// belongs to the same state.

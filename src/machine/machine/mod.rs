@@ -19,15 +19,12 @@ pub mod memory_digest;
 pub mod packets;
 pub mod pages;
 pub mod preemption;
-#[doc(hidden)]
 pub mod process;
 pub mod processors;
 pub(crate) mod ram;
-#[doc(hidden)]
 pub mod requirements;
 pub mod revision;
 pub mod root_image;
-#[doc(hidden)]
 pub mod root_index;
 pub mod run;
 pub mod safe_mode;
@@ -38,7 +35,6 @@ pub mod threads;
 pub mod vcpu;
 pub mod vcpu_state;
 mod vector_state;
-#[doc(hidden)]
 pub mod vitals;
 mod watchdog;
 

@@ -69,7 +69,6 @@ pub(super) fn is_software() -> bool {
 }
 
 /// The same for any back end. It leaves the choice of this process open.
-#[doc(hidden)]
 pub fn is_software_on(backend: Backend) -> bool {
     let has_extensions = has_vt_x() || __cpuid(0x8000_0001).ecx & 1 << 2 != 0;
     backend == Backend::Process || !has_extensions || Path::new("/sys/module/kvm_pvm").exists()

@@ -9,7 +9,6 @@ use super::snapshot::Boot;
 
 /// A revision of the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Revision {
     /// Differs from [`V4`](Self::V4) in this:
     /// - The boot has no root image, and the command line lies at another address.

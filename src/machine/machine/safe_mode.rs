@@ -50,13 +50,11 @@ impl SafeMode {
     }
 
     /// Whether a host has [forced](Self::force) it.
-    #[doc(hidden)]
     pub fn is_forced(&self) -> bool {
         self.0.is_forced.load(SeqCst)
     }
 
     /// Sets whether each logged state has a digest of the pages that it does not carry, also outside of the safe mode.
-    #[doc(hidden)]
     pub fn set_checks_states(&self, checks_states: bool) {
         self.0.checks_states.store(checks_states, SeqCst);
     }

@@ -24,7 +24,6 @@ pub mod traps;
 mod virtual_memory;
 mod vm;
 
-#[doc(hidden)]
 pub use kvm::{is_busy as is_kvm_busy, runs_programs as kvm_runs_programs, usable as usable_kvm};
 pub(crate) use kvm::{open, run, start};
 use processor::{Processor, guest_msrs};

@@ -88,7 +88,6 @@ pub struct Captured {
 pub type Capture = Box<dyn FnOnce(Captured) + Send>;
 
 /// A way to sleep from which another process can wake the vCPU thread too.
-#[doc(hidden)]
 pub trait Doorbell: Send + Sync {
     /// Rings count from now on.
     fn arm(&self);
@@ -375,26 +374,22 @@ impl HostEvents {
     }
 
     /// Requests that the machine stops if an event is overdue and the guest cannot be preempted.
-    #[doc(hidden)]
     pub fn stop_if_stuck(&self) {
         self.state().expected_end = Some(EndRequest::Forced);
     }
 
     /// The power button will be pressed after a switch. If the guest hangs before, its end is no crash.
-    #[doc(hidden)]
     pub fn expect_power_button(&self) {
         self.state().expected_end.get_or_insert(EndRequest::Orderly);
     }
 
     /// Requests that the machine stops, even if it reaches no further execution point.
-    #[doc(hidden)]
     pub fn force_stop(&self) {
         self.stop_if_stuck();
         self.stop();
     }
 
     /// vCPU thread: whether the guest is to end.
-    #[doc(hidden)]
     pub fn end_request(&self) -> Option<EndRequest> {
         let state = self.state();
         let is_due = state.due.stop || state.controls.contains(&Control::PowerButton);
@@ -402,7 +397,6 @@ impl HostEvents {
     }
 
     /// The processor time of the vCPU thread and its guest since the first request for events, in nanoseconds.
-    #[doc(hidden)]
     pub fn used_ns(&self) -> Option<u64> {
         self.guest_thread.get()?.used_ns()
     }
@@ -439,7 +433,6 @@ impl HostEvents {
     }
 
     /// vCPU thread: sets the period of the guest's timer.
-    #[doc(hidden)]
     pub fn set_period(&self, period_ns: u64) {
         self.guest_thread.get_or_init(GuestThread::current);
         if self.period_ns.load(SeqCst) != period_ns {
@@ -462,7 +455,6 @@ impl HostEvents {
     }
 
     /// Makes the vCPU thread look for a command once, whether the guest runs, waits or is paused.
-    #[doc(hidden)]
     pub fn interrupt(&self) {
         // `take_control` finds none, and clears this.
         self.raise(|state| state.due.control = true);
@@ -503,7 +495,6 @@ impl HostEvents {
     }
 
     /// The same. At a `doorbell`, it may return without an event.
-    #[doc(hidden)]
     pub fn wait_at(&self, doorbell: Option<Arc<dyn Doorbell>>, input_room: bool, packet_room: bool) {
         let mut state = self.state();
         let nothing = |state: &mut State| {

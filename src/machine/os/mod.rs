@@ -4,6 +4,3 @@
 pub mod clock;
 pub mod host_events;
 pub mod kick;
-
-#[doc(hidden)]
-pub use lockstep_os::{confinement, priority, task};

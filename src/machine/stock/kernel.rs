@@ -19,7 +19,6 @@ const CONFIG: Configuration<LittleEndian, Varint, Limit<0x2_0000>> = standard().
 
 /// What a stock machine boots.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Kernel {
     /// A bzImage or an ELF image.
     pub image: Vec<u8>,

@@ -42,7 +42,6 @@ use crate::machine::{Backend, processors};
 
 /// Why a stock machine cannot be made, or cannot go on.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum StockError {
     /// This host's back end has no hardware virtualisation.
     #[error("{}, and a stock kernel (--kernel) needs VT-x or AMD-V", without_hardware())]

@@ -5,7 +5,6 @@
 const TAG: &str = "diverged at entry ";
 
 /// Why a backup cannot follow its primary.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupFault {
     /// Its execution differs from the log.

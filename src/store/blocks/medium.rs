@@ -31,7 +31,6 @@ pub trait Medium: StorageBackend {
     fn forget(&self, at: u64, length: u64) -> io::Result<()>;
 
     /// Reads what the disk has.
-    #[doc(hidden)]
     fn read_uncached(&self, at: u64, out: &mut [u8]) -> io::Result<()> {
         let _ = self.forget(at, out.len() as u64);
         self.read(at, out)

@@ -7,13 +7,11 @@ use crate::chain::storage::BLOCK_BYTES;
 
 impl Catalogue {
     /// The last choice for the volume with this number.
-    #[doc(hidden)]
     pub fn choice(&self, volume: u64) -> Option<&Choice> {
         self.choices.get(&volume)
     }
 
     /// Lets the volume's present members go on, in the choice's epoch.
-    #[doc(hidden)]
     pub fn choose_chain(&mut self, name: &str, choice: Choice) -> Result<(), CatalogueError> {
         let volume = self.volume_mut(name)?;
         volume.chain.epoch = choice.epoch;
@@ -25,7 +23,6 @@ impl Catalogue {
     /// Lets the volume start from the copy of `node`, which has so many `blocks`, and which a VM has last claimed for
     /// `generation`. The volume's VM loses it and cannot be restored, because its memory belongs to another history.
     /// Returns the number for which the volume has to be claimed.
-    #[doc(hidden)]
     pub fn choose_copy(
         &mut self,
         name: &str,

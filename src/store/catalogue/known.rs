@@ -73,7 +73,6 @@ impl Known {
     }
 
     /// Knows an empty catalogue until it is renewed or changed.
-    #[doc(hidden)]
     pub fn unread(register: Arc<dyn SharedValue>) -> Self {
         Known { register, newest: watch::Sender::default() }
     }

@@ -12,7 +12,6 @@ fn key(node: NodeId) -> String {
 impl Catalogue {
     /// Asks the present process of `node` to fall silent in a volume of a virtual machine. The other members then remove
     /// it from the chain as if it had died.
-    #[doc(hidden)]
     pub fn withdraw(&mut self, node: NodeId, volume: u64) {
         let Some(process) = self.nodes.get(&node).map(|record| record.process) else { return };
         let owner = self.volume_of(volume).ok().and_then(|volume| volume.owner.as_mut());

@@ -34,7 +34,6 @@ impl fmt::Display for Writer {
 
 impl Owner {
     /// `None`: a program of release 0.4 has released the volume, and so has forgotten it.
-    #[doc(hidden)]
     pub fn writer(&self) -> Option<Writer> {
         let own = || Some(Writer::Vm(self.metadata["vm"].as_str().filter(|vm| !vm.is_empty())?.into()));
         Writer::deserialize(&self.metadata[WRITER]).ok().or_else(own)

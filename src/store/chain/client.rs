@@ -136,7 +136,6 @@ impl Client {
 
     /// Asks for changes that take effect in this order, and are stable together. None of them is ever left out: while a
     /// disk is full, they are repeated. Returns the number of the last one, which alone gets an [`Action::Done`].
-    #[doc(hidden)]
     pub fn ask_in_order(&mut self, now: u64, changes: Vec<Change>, out: &mut Vec<Action>) -> u64 {
         let last = self.newest_change + changes.len() as u64;
         for change in changes {

@@ -34,7 +34,6 @@ use super::storage::Version;
 use backoff::Backoff;
 use culprits::Culprits;
 use histories::Histories;
-#[doc(hidden)]
 pub use histories::Verdict;
 pub use reason::Reason;
 use reports::Reports;
@@ -54,7 +53,6 @@ pub struct Proposal {
 impl Proposal {
     /// The nodes that start the volume together, because they have reported equal copies. A node may lose records when
     /// it restarts, so the register must be set only if no new process of them has registered since its report.
-    #[doc(hidden)]
     pub fn equal_copies(&self) -> Vec<NodeId> {
         let is_joint = matches!(self.reason, Reason::Recovered(_)) && self.config.members.len() > 1;
         self.config.members.iter().filter(|_| is_joint).map(|member| member.node).collect()
@@ -127,7 +125,6 @@ impl Manager {
     }
 
     /// Says what the nodes have found slow, and whether the volume's writer runs on the host of this manager.
-    #[doc(hidden)]
     pub fn set_culprits(&mut self, culprits: Vec<Culprit>, has_writer: bool) {
         (self.culprits.all, self.culprits.has_writer) = (culprits, has_writer);
     }
@@ -156,7 +153,6 @@ impl Manager {
     }
 
     /// A client has had to wait for the volume.
-    #[doc(hidden)]
     pub fn on_wait(&mut self, now: u64) {
         self.culprits.used_at = Some(now);
     }
@@ -167,7 +163,6 @@ impl Manager {
     }
 
     /// The same with the history of its copy.
-    #[doc(hidden)]
     pub fn on_report(&mut self, now: u64, node: NodeId, status: Status, lineage: Option<Lineage>) {
         if lineage.is_some() || self.histories.is_some() {
             self.histories.get_or_insert_default().on_report(node, &status, lineage);
@@ -176,14 +171,12 @@ impl Manager {
     }
 
     /// Whether the report of this manager's node needs its lineage: some copy may have to be compared.
-    #[doc(hidden)]
     pub fn needs_lineage(&self, config: &Config, status: &Status) -> bool {
         !matches!(status.standing, Standing::Complete { .. })
             || self.nodes.iter().any(|node| config.member(*node).is_none())
     }
 
     /// The arbiter holds this [mark](crate::marks). It must have been read just before a volume starts from a disk.
-    #[doc(hidden)]
     pub fn set_mark(&mut self, mark: Version) {
         self.histories.get_or_insert_default().mark = mark;
     }
@@ -195,20 +188,17 @@ impl Manager {
     }
 
     /// An operator has made this choice.
-    #[doc(hidden)]
     pub fn set_choice(&mut self, choice: &Choice) {
         self.histories.get_or_insert_default().choice.clone_from(choice);
     }
 
     /// What becomes of the copy of this manager's node. `None`: it is a member, or its lineage is not known.
-    #[doc(hidden)]
     pub fn verdict(&self, config: &Config) -> Option<Verdict> {
         let (me, histories) = (self.me.filter(|me| config.member(*me).is_none())?, self.histories.as_ref()?);
         Some(histories.judge(config, me, histories.of(me)?))
     }
 
     /// Why the copy of this manager's node waits for an operator.
-    #[doc(hidden)]
     pub fn doubt(&self, now: u64, config: &Config) -> Option<Doubt> {
         if let Some(Verdict::Keep(doubt)) = self.verdict(config) {
             return Some(doubt);
@@ -259,7 +249,6 @@ impl Manager {
     }
 
     /// The same with the history of that node's copy. It joins no chain that would overwrite confirmed records.
-    #[doc(hidden)]
     pub fn report_with(&mut self, now: u64, config: &Config, mut status: Status, lineage: Option<Lineage>) -> Status {
         let Some(me) = self.me else { return status };
         let is_outside = |node| config.member(node).is_none();

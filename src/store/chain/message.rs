@@ -142,7 +142,6 @@ pub struct Request {
 
 impl Request {
     /// Whether it only asks for the chain, as a client does when it starts, and while a request is late.
-    #[doc(hidden)]
     pub fn asks_for_chain(&self) -> bool {
         (self.epoch, self.id) == (0, 0)
     }

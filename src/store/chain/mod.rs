@@ -28,19 +28,15 @@ pub mod client;
 pub mod clients;
 pub mod config;
 pub mod copy_slots;
-#[doc(hidden)]
 pub mod detours;
 pub mod lease;
-#[doc(hidden)]
 pub mod lineage;
 pub mod liveness;
 pub mod manager;
 pub mod message;
 pub mod node;
 pub mod pieces;
-#[doc(hidden)]
 pub mod slowness;
 pub mod snapshots;
 pub mod storage;
-#[doc(hidden)]
 pub mod window;

@@ -43,7 +43,6 @@ pub fn piece<E>(
 }
 
 /// The same with up to `window` blocks of data. Blocks of zeros take only a few bytes, and do not count.
-#[doc(hidden)]
 pub fn piece_within<E>(
     window: usize,
     snapshot: Option<Version>,

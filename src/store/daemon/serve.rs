@@ -50,7 +50,6 @@ struct FromNode {
 }
 
 /// Accepts connections until it is cancelled, for a node without NBD clients.
-#[doc(hidden)]
 pub async fn serve(listener: Listener, shared: Arc<Shared>) {
     serve_beside_nbd(listener, shared, watch::Sender::default().subscribe()).await;
 }

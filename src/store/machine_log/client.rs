@@ -336,7 +336,6 @@ impl MachineLog {
     }
 
     /// A backup gets the entries from `first` on. Returns the orders that must follow them there.
-    #[doc(hidden)]
     pub fn relay_from(&self, first: u64) -> Orders {
         let (orders, receiver) = mpsc::unbounded_channel();
         // Without a writer, there are no orders.

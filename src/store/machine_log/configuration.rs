@@ -80,7 +80,6 @@ impl Replicas {
     }
 
     /// The same nodes, with this copy in place of the one on its disk.
-    #[doc(hidden)]
     pub fn with_copy(mut self, copy: NodeId) -> Self {
         self.members.iter_mut().filter(|member| member.node.shares_disk(copy)).for_each(|member| member.node = copy);
         self
@@ -160,7 +159,6 @@ impl Configuration {
     }
 
     /// Whether this copy has replaced the earlier ones on its disk. A write quorum of others has all that they had then.
-    #[doc(hidden)]
     pub fn has_renewed(&self, copy: NodeId) -> bool {
         self.members().map(|member| member.node).filter(|node| node.shares_disk(copy)).eq([copy])
     }

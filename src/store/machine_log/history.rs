@@ -65,9 +65,6 @@ impl Generations {
     }
 }
 
-#[doc(hidden)]
-pub use crate::released::in_history::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

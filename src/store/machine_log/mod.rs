@@ -44,7 +44,6 @@ pub mod message;
 pub mod node;
 pub mod reader;
 pub mod recovery;
-#[doc(hidden)]
 pub mod relay;
 mod renewal;
 pub mod repair;
@@ -72,13 +71,11 @@ impl NodeId {
     const DISK_BITS: u32 = 48;
 
     /// The identity under which this node keeps a log after it has left so many copies of it.
-    #[doc(hidden)]
     pub fn of_copy(self, copy: u16) -> NodeId {
         NodeId(self.0.wrapping_add(u64::from(copy) << Self::DISK_BITS))
     }
 
     /// Whether both are the same storage node, with the same copy of a log or with different ones.
-    #[doc(hidden)]
     pub fn shares_disk(self, other: NodeId) -> bool {
         (self.0 ^ other.0).trailing_zeros() >= Self::DISK_BITS
     }

@@ -170,7 +170,6 @@ impl Node {
     }
 
     /// The log's [mark](crate::marks), as far as this process has heard.
-    #[doc(hidden)]
     pub fn mark(&self) -> Option<Version> {
         let epoch = self.state.log.history.generation_at(self.durable.checked_sub(1)?)?;
         Some(Version { epoch, number: self.durable })

@@ -335,7 +335,6 @@ pub(super) fn room(directory: &Path, number: u64) -> io::Result<Room> {
 
 /// Whether the volumes of the node with the directory `data` are about to run out of space, even if its history gives
 /// way. They must leave room for the next snapshot of a log.
-#[doc(hidden)]
 pub fn is_short_for_volumes(data: &Path) -> io::Result<bool> {
     let (disk, directory, mut snapshot, mut history) = (FileSystem::of(data)?, data.join(LOGS), 0, 0);
     // A disk that is half empty is not worth listing the logs for.

@@ -26,7 +26,6 @@ pub(super) struct Room {
 }
 
 /// What the nodes of a log have said about their space. Silent nodes and those of release 0.4 are missing.
-#[doc(hidden)]
 pub struct Rooms {
     pub(super) configuration: Configuration,
     pub(super) nodes: BTreeMap<NodeId, Room>,

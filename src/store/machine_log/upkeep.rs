@@ -77,21 +77,18 @@ impl Upkeep {
 
     /// [`LogAccess::announce_snapshots`] for the writer's nodes. If each VM read the catalogue of all VMs for that, the
     /// traffic of an idle cluster would be quadratic.
-    #[doc(hidden)]
     pub async fn announce_snapshots(&self) -> Result<(), SnapshotError> {
         let configuration = self.state.borrow().configuration.clone();
         self.access.announce_to(&configuration).await
     }
 
     /// Asks the nodes for their space. It needs no arbiter, and waits little for a silent node.
-    #[doc(hidden)]
     pub async fn rooms(&self) -> Rooms {
         let configuration = self.state.borrow().configuration.as_ref().clone();
         Rooms { nodes: self.access.rooms(&configuration).await, configuration }
     }
 
     /// Has the entries before the oldest snapshot dropped now, because their space is needed.
-    #[doc(hidden)]
     pub fn look_at_snapshots_soon(&self) {
         let upkeep = self.clone();
         tokio::spawn(async move { upkeep.look_at_snapshots().await });

@@ -34,7 +34,6 @@ const UNCHECKED_BYTES: u64 = 4 << 20;
 /// What uses space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Kind {
     /// The blocks of volumes, and their index.
     Volumes,
@@ -73,7 +72,6 @@ impl Kind {
 
 /// The administrator's choices, in bytes. `None` stands for the default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Limits {
     /// See [`FileSystem::reserve`].
     pub reserve: Option<u64>,
@@ -111,7 +109,6 @@ pub(crate) fn expect_snapshot(bytes: Option<u64>, history: u64) {
 
 /// The space of a file system at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct FileSystem {
     /// Its size, in bytes.
     pub size: u64,
@@ -143,7 +140,6 @@ impl FileSystem {
     }
 
     /// A number that is the same for all processes that use it. Two file systems may have the same.
-    #[doc(hidden)]
     pub fn identity(&self) -> u64 {
         self.identity
     }
@@ -159,7 +155,6 @@ impl FileSystem {
 
     /// The bytes by which volumes may grow, if their store has `spare` ones. The whole reserve stays for arbiters, logs and
     /// the space that other volumes have already.
-    #[doc(hidden)]
     pub fn room_for_growth(&self, spare: u64) -> u64 {
         let next = *NEXT_SNAPSHOT.lock().unwrap_or_else(PoisonError::into_inner);
         let (for_logs, history) = next.map_or((0, 0), |(bytes, history)| (2 * bytes + LOG_BYTES, history));

@@ -22,7 +22,6 @@ const LIST_PAUSE: Duration = Duration::from_secs(2);
 
 /// A file that may be deleted.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub struct Disposable {
     /// When it was written or last used.
     pub time: SystemTime,
@@ -43,7 +42,6 @@ impl Disposable {
 
 /// Why a file gives way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Reason {
     /// Its kind exceeds its budget.
     Budget,

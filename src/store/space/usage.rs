@@ -14,7 +14,6 @@ const LEVELS: u32 = 8;
 
 /// What uses one file system. Agents send it as JSON, so fields with a default may be added.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct FileSystemUsage {
     /// Its mount point.
     pub path: String,
@@ -30,7 +29,6 @@ pub struct FileSystemUsage {
 
 /// The space that one kind of data takes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Usage {
     /// The kind.
     pub kind: Kind,

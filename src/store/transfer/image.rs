@@ -132,13 +132,11 @@ impl Image {
     }
 
     /// The same image, which fails at its end unless it has this checksum.
-    #[doc(hidden)]
     pub fn expecting(self, checksum: Option<String>) -> Self {
         Image { check: checksum.map(|expected| (Checksum::default(), expected)), ..self }
     }
 
     /// A snapshot of this volume.
-    #[doc(hidden)]
     pub fn of_snapshot(volume: ChainVolume, snapshot: Snapshot) -> Self {
         let source = Source::Snapshot(volume, Consistency::Snapshot(snapshot.version));
         Self::of_source(snapshot.blocks * BLOCK_BYTES, source)

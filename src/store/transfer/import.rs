@@ -27,7 +27,6 @@ const FORMATS: [(&str, &[u8]); 4] =
 
 /// Whether an import looks at what the image holds. A guest can write anything to its disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Check {
     /// It refuses an image that is not raw, or is cut off, as a pipe is whose writer has failed.
     Content,

@@ -32,7 +32,6 @@ use scratch::Scratch;
 
 /// The most snapshots of all volumes. The arbiter holds them in one value with the chains and the logs, and ensembles
 /// take at most 1 MiB: beyond that, no chain could change any more.
-#[doc(hidden)]
 pub const MAX_LISTED: usize = 2000;
 /// How long the head of a chain may take to list a snapshot in the catalogue.
 const LISTING_TIME: Duration = Duration::from_secs(60);
@@ -45,7 +44,6 @@ const REMOVAL_TIME: Duration = Duration::from_secs(20);
 
 /// Why a transfer has failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum TransferError {
     /// The catalogue cannot be read, or does not allow it.
     #[error(transparent)]

@@ -78,7 +78,6 @@ impl Output {
     }
 
     /// The same, and returns the checksum for [`Image::expecting`].
-    #[doc(hidden)]
     pub async fn write_with_checksum(self, mut image: Image) -> Result<String, TransferError> {
         let (Output { mut writer, names }, mut checksum) = (self, Checksum::default());
         while let Some((at, data)) = image.next().await? {

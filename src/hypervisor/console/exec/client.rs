@@ -130,7 +130,6 @@ impl Process {
     }
 
     /// The same. With a `vm`, the process starts in no other.
-    #[doc(hidden)]
     pub fn start_in<'a>(
         vm: Option<&str>,
         hosts: watch::Receiver<Vec<String>>,

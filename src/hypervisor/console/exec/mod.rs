@@ -5,7 +5,6 @@
 //! snapshot and a replay need to know nothing of them.
 
 pub mod client;
-#[doc(hidden)]
 pub mod order;
 pub(super) mod relay;
 mod session;

@@ -39,7 +39,6 @@ impl DiskPort {
 
     /// This host is to restore the VM from its log. Returns who else may have changed the image since the VM ran: then
     /// the VM's memory does not fit it any more.
-    #[doc(hidden)]
     pub fn begin_restore(&self) -> Option<Writer> {
         self.shared.fences.as_ref()?.begin_restore().or_else(|| {
             // A released volume has no VM.

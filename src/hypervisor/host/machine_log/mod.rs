@@ -44,9 +44,6 @@ use crate::status::{LogNodePart, LogNodeStatus, LogStatus};
 
 pub use error::MachineLogError;
 
-#[doc(hidden)]
-pub use crate::released::in_machine_log::*;
-
 /// The machine log for a machine that boots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NewLog {

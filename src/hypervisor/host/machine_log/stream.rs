@@ -51,7 +51,6 @@ impl Read for Entries {
 }
 
 /// Whether the log has durable entries from number `first` on.
-#[doc(hidden)]
 pub async fn has_entry(access: &LogAccess, first: u64) -> Result<bool, MachineLogError> {
     let mut reader = access.read(Token::default(), &access.configuration().await?, first, u64::MAX);
     Ok(reader.next_now().await?.is_some())

@@ -85,7 +85,6 @@ impl Interface {
     }
 
     /// The same for a guest with this Ethernet address, which routers may remember from its last boot.
-    #[doc(hidden)]
     pub fn check_free_for(&self, ip: Ipv4Addr, guest: Option<[u8; 6]>) -> anyhow::Result<()> {
         let is_own = nix::ifaddrs::getifaddrs()?.any(|entry| address_of(&entry).is_some_and(|(own, _)| own == ip));
         ensure!(!is_own, "the address {ip} is in use by this host");

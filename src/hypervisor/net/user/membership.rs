@@ -55,7 +55,6 @@ pub type Networks = BTreeMap<String, BTreeSet<String>>;
 
 /// A VM's place in its networks. As settings of `--net`: `member=ADDRESS,network=NAME+ALIAS+ALIAS,network=NAME`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Membership {
     /// Its address.
     pub address: Ipv4Addr,
@@ -109,7 +108,6 @@ impl fmt::Display for Membership {
 
 /// A VM that is in a network. For its names, a container of a linked network counts as one too.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Member {
     /// Its name.
     pub vm: String,
@@ -118,7 +116,6 @@ pub struct Member {
     /// The console ports of its hosts.
     pub consoles: Vec<String>,
     /// Its last boot can never continue, and no other one has begun.
-    #[doc(hidden)]
     pub has_ended: bool,
 }
 

@@ -33,9 +33,7 @@
 mod advisor;
 mod datagrams;
 mod dhcp;
-#[doc(hidden)]
 pub mod docker;
-#[doc(hidden)]
 pub mod docker_link;
 pub mod entry;
 mod flows;
@@ -70,7 +68,6 @@ pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 pub const NAME_SERVERS: [Ipv4Addr; 3] =
     [Ipv4Addr::new(198, 18, 1, 1), Ipv4Addr::new(198, 18, 1, 2), Ipv4Addr::new(198, 18, 1, 3)];
 /// This stands for whichever host runs the guest: Docker's `host-gateway`.
-#[doc(hidden)]
 pub const HOST: Ipv4Addr = Ipv4Addr::new(198, 18, 1, 4);
 /// The first two bytes of an entry's address. The others are random.
 const ENTRIES: [u8; 2] = [198, 19];

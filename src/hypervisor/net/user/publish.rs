@@ -68,7 +68,6 @@ pub struct OpenError {
 
 impl OpenError {
     /// The port, if it was wanted at all addresses, and another program has it at one of them.
-    #[doc(hidden)]
     pub fn contested_port(&self) -> Option<u16> {
         (self.errno == Errno::EADDRINUSE && self.address.ip().is_unspecified()).then_some(self.address.port())
     }
@@ -134,25 +133,21 @@ pub enum Scope {
 
 impl Ports {
     /// One port of the host that leads to one of the guest. Neither is 0.
-    #[doc(hidden)]
     pub fn one(ip: Option<IpAddr>, host: u16, guest: u16, protocol: Protocol) -> Self {
         Ports { ip, host: Some(host..=host), guest: guest..=guest, protocol }
     }
 
     /// The address to which they are bound.
-    #[doc(hidden)]
     pub fn ip(&self) -> Option<IpAddr> {
         self.ip
     }
 
     /// The same, bound to this address.
-    #[doc(hidden)]
     pub fn at(&self, ip: IpAddr) -> Self {
         Ports { ip: Some(ip), ..self.clone() }
     }
 
     /// Each port, with that of the guest. In place of any free port, it has the guest's number.
-    #[doc(hidden)]
     pub fn pairs(&self) -> impl Iterator<Item = (Protocol, u16, u16)> {
         let outer = self.host.clone().filter(|host| *host.start() != 0).unwrap_or(self.guest.clone());
         outer.zip(self.guest.clone()).map(|(outer, guest)| (self.protocol, outer, guest))
@@ -239,7 +234,6 @@ impl Listener {
     }
 
     /// Has it drop broadcasts and multicasts.
-    #[doc(hidden)]
     pub fn take_only_unicast(&mut self) {
         self.is_unicast_only = true;
     }

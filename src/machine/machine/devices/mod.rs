@@ -79,7 +79,6 @@ impl DevicesState {
     }
 
     /// The numbers of the disk's writes in flight that have [completed early](super::blocks::Completion::early).
-    #[doc(hidden)]
     pub fn early_writes(&self) -> Vec<u64> {
         self.blk.as_ref().map(virtio::blk::BlkState::early_writes).unwrap_or_default()
     }

@@ -228,7 +228,6 @@ impl Machine {
     }
 
     /// The virtual addresses of the image of the guest's Linux kernel, which depend on its release.
-    #[doc(hidden)]
     pub fn kernel_image(&self) -> std::ops::Range<u64> {
         const ELF_ENTRY: usize = 24;
         let entry = self.boot.image.get(ELF_ENTRY..).and_then(<[u8]>::first_chunk).copied().map(u64::from_le_bytes);

@@ -100,13 +100,11 @@ impl HostEvents {
     }
 
     /// Whether the guest gets no periodic ticks while it waits.
-    #[doc(hidden)]
     pub fn is_tickless(&self) -> bool {
         self.safepoints.is_tickless()
     }
 
     /// vCPU thread: such a guest gets them again from this host time on; `u64::MAX`: never.
-    #[doc(hidden)]
     pub fn want_tick(&self, at_ns: u64) {
         self.timing.tick_wanted_ns.store(at_ns, SeqCst);
     }

@@ -41,27 +41,23 @@ impl Notes {
 impl Node {
     /// Prepares a new node for disks that go back in time. It writes notes, and takes no place in the chain of this
     /// `epoch` or an earlier one: its disk may have forgotten that an earlier process had that place.
-    #[doc(hidden)]
     pub fn keep_lineage(&mut self, epoch: u64) {
         self.notes = Some(Notes { since: self.noted, ..Notes::default() });
         self.noted = self.noted.max(epoch);
     }
 
     /// Says whether other nodes shall keep the volume too.
-    #[doc(hidden)]
     pub fn set_shared(&mut self, is_shared: bool) {
         self.notes.iter_mut().for_each(|notes| notes.is_shared = is_shared);
     }
 
     /// The history of this node's copy.
-    #[doc(hidden)]
     pub fn lineage(&self) -> Lineage {
         let since = self.notes.as_ref().map_or(self.noted, |notes| notes.since);
         Lineage::of(&self.clients, self.passing.last, (self.me, since), self.settings.blocks)
     }
 
     /// The newest record that this process has told a client is flushed.
-    #[doc(hidden)]
     pub fn confirmed(&self) -> Version {
         self.notes.as_ref().map_or(Version::ZERO, |notes| notes.confirmed)
     }

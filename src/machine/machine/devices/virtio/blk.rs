@@ -270,7 +270,6 @@ impl Blk {
 
     /// Whether a reset has dropped requests in flight since the last call. The device could not keep their data, so they
     /// must not complete early.
-    #[doc(hidden)]
     pub fn take_has_forgotten(&mut self) -> bool {
         std::mem::take(&mut self.has_forgotten)
     }

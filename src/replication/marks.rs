@@ -1,5 +1,3 @@
-//! Keeps released paths working. A module `in_NAME` has the names that the module `NAME` has lost.
-//!
 //! Replicas up to release 0.5 announce no features. They set and expect marks in fields of a [`Hello`] that the release
 //! before them ignores. No further mark is needed: the last one says that the sender announces its features.
 
@@ -17,7 +15,6 @@ const ANNOUNCES_FEATURES: (u64, u64) = (10_000_006, 200_000_006);
 
 impl Identity {
     /// Sets the mark by which a peer of release 0.5 sees that this process knows early writes.
-    #[doc(hidden)]
     pub fn knowing_early_writes(self) -> Self {
         Identity { host: self.host & !MARK_BITS | EARLY_WRITES, ..self }
     }
@@ -34,7 +31,6 @@ impl Hello {
     }
 
     /// The features of a sender that announces none.
-    #[doc(hidden)]
     pub fn inferred_features(&self) -> Features {
         let checkpoints = self.knows_new_checkpoints().then_some(Feature::NEW_CHECKPOINTS);
         checkpoints
@@ -44,18 +40,12 @@ impl Hello {
     }
 
     /// Lets a backup's hello ask for the exchange of features.
-    #[doc(hidden)]
     pub fn ask_for_features(&mut self) {
         (self.heartbeat_ns, self.timeout_ns) = ANNOUNCES_FEATURES;
     }
 
     /// Whether it does.
-    #[doc(hidden)]
     pub fn asks_for_features(&self) -> bool {
         self.role == Role::Backup && (self.heartbeat_ns, self.timeout_ns) == ANNOUNCES_FEATURES
     }
-}
-
-pub(crate) mod in_link {
-    pub use crate::link::ChannelState as Link;
 }
