@@ -9,10 +9,13 @@ use std::str::FromStr;
 pub struct Address {
     /// `None`: it comes from DHCP.
     pub ip: Option<Ipv4Addr>,
-    /// This and the next two are the hosts' own unless they are given.
+    /// The length of the network's prefix. `None`: the hosts' own.
     pub prefix: Option<u8>,
+    /// The default gateway. `None`: the hosts' own.
     pub gateway: Option<Ipv4Addr>,
+    /// The hosts' interface. `None`: the one on that network.
     pub parent: Option<String>,
+    /// The guest's Ethernet address, if it is given.
     pub mac: Option<[u8; 6]>,
     /// Whether the live host is its router. Otherwise it is on the hosts' LAN.
     pub is_routed: bool,

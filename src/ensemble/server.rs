@@ -265,7 +265,7 @@ impl<N: Net> Member<N> {
         let raft = core.raft.clone();
         let watched = core.clone();
         let tasks: [AnyFuture<()>; 13] = [
-            Box::pin(peer::serve::listen_with(core.clone(), peers, Some(divergence))),
+            Box::pin(peer::serve::listen(core.clone(), peers, Some(divergence))),
             Box::pin(client::listen::listen(core.clone(), clients)),
             Box::pin(election::campaign(core.clone())),
             Box::pin(beat(core.clone())),

@@ -47,9 +47,9 @@ impl Ending<'_> {
         let mut ports = Vec::from_iter(self.ports.iter());
         ports.sort_by_key(|port| port.address != self.asked);
         for port in ports {
-            match port.details(PATIENCE).await {
-                Ok((_, details)) if details.has_lost_writes => return Err(WritesLost),
-                Ok((status, _)) if !matches!(status.guest, GuestState::Ended(_)) => {
+            match port.status(PATIENCE).await {
+                Ok(status) if status.has_lost_writes => return Err(WritesLost),
+                Ok(status) if !matches!(status.guest, GuestState::Ended(_)) => {
                     return Ok(Guest::Runs(status.into()));
                 }
                 Err(error) if port.address == self.asked && !error.is_refused() => return Ok(Guest::Unknown),
@@ -133,18 +133,8 @@ pub async fn sync(Port { address, vm }: Port<'_>) {
     let _ = Ending { ports: Ports { addresses: &[address.into()], vm }, asked: address }.sync().await;
 }
 
-/// Asks a machine to end by itself, and returns the answer. Later, a task stops it if it has not.
-pub async fn begin_stop(addresses: Vec<String>) -> anyhow::Result<String> {
-    Ports::at(&addresses).begin_stop().await
-}
-
-/// Ends a machine: by itself, or by force after `grace`.
-pub async fn stop_at(addresses: &[String], grace: Duration) -> anyhow::Result<()> {
-    Ports::at(addresses).stop(None, grace).await
-}
-
 impl Ports<'_> {
-    /// Like [`begin_stop`].
+    /// Asks a machine to end by itself, and returns the answer. Later, a task stops it if it has not.
     pub async fn begin_stop(self) -> anyhow::Result<String> {
         let (asked, answer) = self.ask(Command::PowerButton, PATIENCE).await?;
         let (asked, addresses, vm) = (asked.to_owned(), self.addresses.to_vec(), self.vm.map(str::to_owned));
@@ -156,7 +146,8 @@ impl Ports<'_> {
         Ok(answer)
     }
 
-    /// Like [`stop_at`]. The answers are printed with `label`, if it is given, instead of the host's address.
+    /// Ends a machine: by itself, or by force after `grace`. The answers are printed with `label`, if it is given,
+    /// instead of the host's address.
     pub async fn stop(self, label: Option<&str>, grace: Duration) -> anyhow::Result<()> {
         let tell =
             |asked: &str, answer: &str| Ok(crate::output::print(&format!("{}: {answer}\n", label.unwrap_or(asked)))?);

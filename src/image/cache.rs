@@ -66,13 +66,8 @@ pub fn open<T>(tree: &Tree, open: impl Fn(&Path) -> anyhow::Result<T>) -> anyhow
     open(&path).map(|opened| (path, true, opened))
 }
 
-/// Writes the image of `tree` atomically.
-pub fn write(tree: &Tree, out: &Path) -> anyhow::Result<()> {
-    write_with(tree, out, false)
-}
-
-/// The same, with or without its [`rewritten`] programs.
-pub fn write_with(tree: &Tree, out: &Path, rewrites: bool) -> anyhow::Result<()> {
+/// Writes the image of `tree` atomically. `rewrites`: with its [`rewritten`] programs.
+pub fn write(tree: &Tree, out: &Path, rewrites: bool) -> anyhow::Result<()> {
     write_beside(tree, out, rewrites)?.persist(out).map(drop).with_context(|| cannot_write(out))
 }
 

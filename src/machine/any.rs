@@ -17,8 +17,10 @@ use crate::stock::{StockError, StockMachine, is_stock};
 /// Why a machine of either kind cannot be made.
 #[derive(Debug, thiserror::Error)]
 pub enum AnyError {
+    /// The deterministic machine has failed.
     #[error(transparent)]
     Deterministic(#[from] MachineError),
+    /// The machine for stock kernels has failed.
     #[error(transparent)]
     Stock(#[from] StockError),
 }
@@ -50,7 +52,7 @@ macro_rules! either {
 #[allow(missing_docs, reason = "`Machine` describes them")]
 impl AnyMachine {
     /// The machine of the kind that `boot` asks for. A stock machine takes no digests.
-    pub fn create(boot: &Boot, tracking: Tracking) -> Result<Self, AnyError> {
+    pub fn new(boot: &Boot, tracking: Tracking) -> Result<Self, AnyError> {
         match is_stock(boot) {
             true => Ok(AnyMachine::Stock(Box::new(StockMachine::new(boot)?))),
             false => Ok(Machine::new(boot, tracking)?.into()),
@@ -119,7 +121,7 @@ pub enum AnyBlank {
 
 impl AnyBlank {
     /// With zeroed memory.
-    pub fn create(boot: &Boot, tracking: Tracking) -> Result<Self, AnyError> {
+    pub fn new(boot: &Boot, tracking: Tracking) -> Result<Self, AnyError> {
         Ok(match is_stock(boot) {
             true => AnyBlank::Stock(Box::new(StockMachine::blank(boot, None)?)),
             false => AnyBlank::Deterministic(Box::new(Blank::new(boot, tracking)?)),
@@ -127,7 +129,7 @@ impl AnyBlank {
     }
 
     /// With the memory of a machine that has booted from `boot`, and will never run again. It takes no digests.
-    pub fn inherit(boot: &Boot, pages: &Pages) -> Result<Self, AnyError> {
+    pub fn inheriting(boot: &Boot, pages: &Pages) -> Result<Self, AnyError> {
         let ram = pages.bequeath();
         Ok(match is_stock(boot) {
             true => AnyBlank::Stock(Box::new(StockMachine::blank(boot, Some(ram))?)),
@@ -155,7 +157,7 @@ impl AnyBlank {
     }
 
     /// Checks that the processors here accept `state`.
-    pub fn check_state(&mut self, state: &MachineState) -> Result<(), AnyError> {
+    pub fn check(&mut self, state: &MachineState) -> Result<(), AnyError> {
         match self {
             AnyBlank::Deterministic(blank) => Ok(blank.check(state)?),
             AnyBlank::Stock(machine) => Ok(machine.set_state(state, Duration::ZERO)?),
@@ -163,7 +165,7 @@ impl AnyBlank {
     }
 
     /// The machine that continues from `state`. The clocks of a stock machine make up for the state's `age` at once.
-    pub fn resume(self, state: &MachineState, age: Duration) -> Result<AnyMachine, AnyError> {
+    pub fn finish(self, state: &MachineState, age: Duration) -> Result<AnyMachine, AnyError> {
         match self {
             AnyBlank::Deterministic(blank) => Ok(blank.finish(state)?.into()),
             AnyBlank::Stock(mut machine) => {

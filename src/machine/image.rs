@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
+
 use anyhow::Context;
 use lockstep_image::host;
 use lockstep_image::tree::Tree;

@@ -14,7 +14,7 @@
 //! | [`message`] | the messages between the two replicas, and their encoding |
 //! | [`primary`], [`backup`] | the two state machines |
 //! | [`input`] | the events that they handle |
-//! | `coordinator`, `cut` | decide who waits for whom on a host: outputs, joins, snapshots, the machine log, the disk |
+//! | [`coordinator`], [`cut`] | decide who waits for whom on a host: outputs, joins, snapshots, the machine log, the disk |
 //! | [`claim`] | claims a generation at the arbiter, with retries |
 //! | [`output_gate`] | decides which outputs may leave this host |
 //! | [`lease`] | limits how long released outputs may leave |
@@ -39,11 +39,11 @@ pub mod input;
 pub mod lag;
 pub mod lease;
 pub mod link;
+mod marks;
 pub mod message;
 pub mod output_gate;
 pub mod phase;
 pub mod primary;
-mod marks;
 
 use lockstep_arbiter::{Claim, MAX_NAME, is_name};
 use message::{Goodbye, Refusal};

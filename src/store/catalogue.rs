@@ -33,6 +33,7 @@ const MAY_GROW: &str = "may_grow";
 
 pub use self::known::{Known, Numbered};
 pub use self::writer::Writer;
+
 /// A storage node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {

@@ -18,6 +18,7 @@ use crate::tls::{self, Identity};
 use crate::{Keys, Role, Service, Stream};
 
 pub use crate::key_file::ID_LETTERS;
+
 /// The service of a host's port for newcomers and members.
 const SERVICE: Service = Service::ArbiterClients;
 

@@ -54,12 +54,8 @@ enum ServeError {
 }
 
 /// Accepts and serves other members until it is cancelled.
-pub async fn listen<N: Net>(core: Arc<Core<N>>, listener: N::Listener) {
-    listen_with(core, listener, None).await;
-}
-
-/// The same, and checks the requests of leaders.
-pub(crate) async fn listen_with<N: Net>(core: Arc<Core<N>>, listener: N::Listener, divergence: Option<Divergence>) {
+/// With `divergence`, it checks the requests of leaders.
+pub(crate) async fn listen<N: Net>(core: Arc<Core<N>>, listener: N::Listener, divergence: Option<Divergence>) {
     let mut acceptor = Acceptor::new("other members");
     let slots = Arc::new(Semaphore::new(CONNECTIONS));
     let gate = Gate { backlog: Arc::new(Semaphore::new(BACKLOG)), divergence };

@@ -17,7 +17,7 @@ use super::state::{ConsoleState, MAX_OUTPUT};
 use super::stored::{Piece, STUCK_AFTER_NS};
 use super::times::Times;
 use crate::console_port::wire::Ended;
-use crate::status::details::StoringStatus;
+use crate::status::StoringStatus;
 use crate::status::kernel::Kernel;
 use crate::status::services::Services;
 use crate::status::space::GuestMemory;

@@ -279,12 +279,8 @@ struct Ends {
 impl Client {
     /// Starts a client; its first event is [`What::Attached`] or [`What::Failed`], after any number of
     /// [`What::Waiting`] and [`What::Unusable`]. Needs a tokio runtime with time and I/O.
-    pub fn start(options: Options) -> Result<Client, ClientError> {
-        Self::start_for(None, options)
-    }
-
-    /// The same. With a `vm`, it attaches to no other.
-    pub fn start_for(vm: Option<&str>, options: Options) -> Result<Client, ClientError> {
+    /// With a `vm`, it attaches to no other VM.
+    pub fn start(vm: Option<&str>, options: Options) -> Result<Client, ClientError> {
         let addresses = options.hosts.borrow().clone();
         if addresses.is_empty() {
             return Err(ClientError::NoAddress);
@@ -318,7 +314,7 @@ impl Client {
 
     /// Starts a client and waits until it is attached.
     pub async fn connect(options: Options) -> Result<Client, ClientError> {
-        let mut client = Self::start(options)?;
+        let mut client = Self::start(None, options)?;
         loop {
             match client.next().await.map(|event| event.what) {
                 Some(What::Attached { .. }) => return Ok(client),

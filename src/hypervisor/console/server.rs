@@ -20,8 +20,6 @@ use crate::console_port::wire::{
 };
 use crate::control::handler::{ControlHandler, Pending, Requester, Tunnel};
 use crate::status::Role;
-use crate::status::Status;
-use crate::status::details::Details;
 use lockstep_machine::machine::Backend;
 use lockstep_os::task;
 use lockstep_transport::accept::{Acceptor, with_write_timeout};
@@ -359,35 +357,18 @@ async fn parked(
 }
 
 fn answer_status(shared: &Shared, out: &mut Vec<u8>) {
-    #[derive(serde::Serialize)]
-    struct Both {
-        #[serde(flatten)]
-        status: Status,
-        #[serde(flatten)]
-        details: Details,
+    let mut status = shared.control.status();
+    status.console = shared.console.console_status();
+    status.backend = Some(Backend::current().name().into());
+    status.kernel = shared.console.kernel();
+    status.storing = shared.console.storing_status();
+    if matches!(status.role, Role::Primary | Role::Unprotected) {
+        status.guest_memory = shared.console.guest_memory();
     }
-    let status = Status { console: shared.console.console_status(), ..shared.control.status() };
-    let runs_guest = matches!(status.role, Role::Primary | Role::Unprotected);
-    let details = Details {
-        backend: Some(Backend::current().name().into()),
-        kernel: shared.console.kernel(),
-        safe_mode: shared.control.safe_mode_cause(),
-        storing: shared.console.storing_status(),
-        snapshots: shared.control.snapshot_status(),
-        has_lost_writes: shared.control.has_lost_writes(),
-        address: shared.control.address(),
-        address_fault: shared.control.address_fault(),
-        guest_memory: shared.console.guest_memory().filter(|_| runs_guest),
-        volume_inodes: if runs_guest { shared.control.volume_inodes() } else { Default::default() },
-        pair: shared.control.pair_status(),
-        description: shared.control.description(),
-        services: if status.role == Role::Backup {
-            Vec::new()
-        } else {
-            shared.console.with_services(|services| services.now.clone())
-        },
-    };
-    let json = serde_json::to_vec(&Both { status, details }).ok().filter(|json| json.len() <= PAYLOAD_MAX);
+    if status.role != Role::Backup {
+        status.services = shared.console.with_services(|services| services.now.clone());
+    }
+    let json = status.to_wire().ok().filter(|json| json.len() <= PAYLOAD_MAX);
     ServerMessage::Status(json.as_deref().unwrap_or(b"{}")).encode(out);
 }
 

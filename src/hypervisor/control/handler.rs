@@ -11,50 +11,11 @@ use tokio::sync::{mpsc, oneshot};
 use super::hold::HeldWrites;
 use crate::console_port::wire::{Answer, Command, Reader};
 use crate::status::Status;
-use crate::status::address::AddressFault;
-use crate::status::details::{Description, PairStatus, SafeModeCause, SnapshotStatus};
-use crate::status::space::VolumeInodes;
 
 /// Answers requests about the machine. Its methods run on the server's thread and must not block.
 pub trait ControlHandler: Send + Sync {
     /// The status of this host and its machine.
     fn status(&self) -> Status;
-    /// Why the guest runs in safe mode, if it does.
-    fn safe_mode_cause(&self) -> Option<SafeModeCause> {
-        None
-    }
-    /// The snapshots that this host makes for the machine log, if it does.
-    fn snapshot_status(&self) -> Option<SnapshotStatus> {
-        None
-    }
-    /// Whether the guest has ended here without all of its writes.
-    fn has_lost_writes(&self) -> bool {
-        false
-    }
-    /// How the guest gets along with other processors.
-    fn pair_status(&self) -> PairStatus {
-        PairStatus::default()
-    }
-
-    /// The guest's own address, if this host runs it.
-    fn address(&self) -> Option<std::net::Ipv4Addr> {
-        None
-    }
-
-    /// What is wrong with that address.
-    fn address_fault(&self) -> Option<AddressFault> {
-        None
-    }
-
-    /// What the guest has last told this host of its inodes.
-    fn volume_inodes(&self) -> VolumeInodes {
-        VolumeInodes::new()
-    }
-
-    /// What lists show of the guest.
-    fn description(&self) -> Description {
-        Description::default()
-    }
     /// Executes `command` for the client `requester`.
     fn command(&self, command: Command, requester: &Requester) -> Result<Pending, ControlError>;
     /// Takes a snapshot for the client `requester`. Returns the frames of a log that starts from it. If the last one is

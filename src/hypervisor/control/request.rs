@@ -3,10 +3,8 @@
 use crate::console_port::wire::{Answer, ClientMessage, Command, Reader, ServerMessage};
 use crate::console_port::{DialError, Port, exchange, status_json};
 use crate::status::Status;
-use crate::status::details::Details;
 use lockstep_machine::log::frame::{Frame, FrameKind};
 use lockstep_transport::Stream;
-use serde::de::DeserializeOwned;
 use std::io::ErrorKind;
 use std::time::Duration;
 use tokio::io::{ReadHalf, WriteHalf};
@@ -46,11 +44,6 @@ pub async fn status(address: &str, patience: Duration) -> Result<Status, Request
     Port::at(address).status(patience).await
 }
 
-/// The same, with its details.
-pub async fn details(address: &str, patience: Duration) -> Result<(Status, Details), RequestError> {
-    Port::at(address).details(patience).await
-}
-
 /// Sends `command` to the host at `address` and returns the answer. For a snapshot, use [`snapshot`].
 pub async fn command(address: &str, command: Command, patience: Duration) -> Result<Answer, RequestError> {
     Port::at(address).command(command, patience).await
@@ -70,12 +63,6 @@ impl Port<'_> {
     /// Like [`status`].
     pub async fn status(self, patience: Duration) -> Result<Status, RequestError> {
         parse(self.status_json(patience).await, self.address)
-    }
-
-    /// Like [`details`].
-    pub async fn details(self, patience: Duration) -> Result<(Status, Details), RequestError> {
-        let json = self.status_json(patience).await.map_err(|why| self.failed(why))?;
-        Ok((parse(Ok(json.clone()), self.address)?, parse(Ok(json), self.address)?))
     }
 
     /// Like [`command`].
@@ -166,7 +153,7 @@ fn answer(message: ServerMessage<'_>) -> Option<Answer> {
     }
 }
 
-fn parse<T: DeserializeOwned>(json: Result<Vec<u8>, DialError>, address: &str) -> Result<T, RequestError> {
+fn parse(json: Result<Vec<u8>, DialError>, address: &str) -> Result<Status, RequestError> {
     json.map_err(RequestErrorKind::Dial)
         .and_then(|json| serde_json::from_slice(&json).map_err(RequestErrorKind::Status))
         .map_err(|why| RequestError { address: address.into(), why })

@@ -34,12 +34,8 @@ const PACKET_BYTES: usize = 32 << 10;
 
 /// Replays the log in `path` for the first gdb that connects to `port` of this host (0: any free port). When gdb has
 /// left, replays the rest. Set [`Watch::abandon`] to stop earlier.
-pub fn serve(port: u16, path: &Path, watch: &Arc<Watch>) -> anyhow::Result<Replayed> {
-    serve_process(port, path, None, watch)
-}
-
-/// The same for the process with this number or name.
-pub fn serve_process(port: u16, path: &Path, named: Option<&str>, watch: &Arc<Watch>) -> anyhow::Result<Replayed> {
+/// `named` is the number or the name of the process to debug. `None`: the first program and its forks.
+pub fn serve(port: u16, path: &Path, named: Option<&str>, watch: &Arc<Watch>) -> anyhow::Result<Replayed> {
     let choice =
         named.map_or(Choice::FirstProgram, |name| Choice::Process { named: Some(name.into()), at_start: true });
     // gdb does not wait for long, so nobody listens before the program is there.

@@ -75,18 +75,9 @@ pub struct Piece {
 }
 
 impl DiskPort {
-    /// Opens the image for a VM without a partner. Nothing is changed before [`go_live`](Self::go_live).
-    pub fn open(spec: &DiskSpec) -> Result<Arc<Self>, DiskError> {
-        Self::open_for(spec, Owner::Alone("lockstep"))
-    }
-
-    /// Opens the image. Nothing is changed before [`go_live`](Self::go_live).
-    pub fn open_for(spec: &DiskSpec, owner: Owner) -> Result<Arc<Self>, DiskError> {
-        Self::open_growing(spec, owner, &|_| false)
-    }
-
-    /// The same. Of its named volumes, those whose names `grows` accepts grow by themselves.
-    pub fn open_growing(spec: &DiskSpec, owner: Owner, grows: &dyn Fn(&str) -> bool) -> Result<Arc<Self>, DiskError> {
+    /// Opens the image. Nothing is changed before [`go_live`](Self::go_live). Of its named volumes, those whose names
+    /// `grows` accepts grow by themselves.
+    pub fn open(spec: &DiskSpec, owner: Owner, grows: &dyn Fn(&str) -> bool) -> Result<Arc<Self>, DiskError> {
         let Opened { image, parts, locks, metadata, metadata_path, fences, seen, contents } =
             open_growing(spec, owner, grows)?;
         let queue = Queue::new(spec.mode, spec.backup_reads, image.align());

@@ -209,6 +209,7 @@ mod tests {
     use super::*;
     use crate::console::buffer::{Admission, Step};
     use crate::console_port::wire::{Attach, Start};
+    use crate::disk::open::Owner;
     use crate::execution::{Disk, Network};
     use crate::net::spec::Backend;
     use lockstep_machine::machine::blocks::{Operation, Request};
@@ -236,7 +237,14 @@ mod tests {
             let backends = HostBackends {
                 console: Arc::new(ConsoleBuffer::new("v", "h", 100)),
                 network: Some(Port::open(&Backend::Socket(socket)).unwrap()),
-                disk: Some(DiskPort::open(&format!("{},cache=writeback", image.display()).parse().unwrap()).unwrap()),
+                disk: Some(
+                    DiskPort::open(
+                        &format!("{},cache=writeback", image.display()).parse().unwrap(),
+                        Owner::Alone("lockstep"),
+                        &|_| false,
+                    )
+                    .unwrap(),
+                ),
             };
             backends.go_live(1, Protection::HeldFrom(0)).unwrap();
             Host { backends, _network: listener, _directory: directory }

@@ -41,9 +41,9 @@ use super::incoming::Incoming;
 use super::machine_log::{HostLog, News};
 use super::outgoing::Batch;
 use super::state::{HostState, NextRole, refuse};
-use super::{HostError, PairError, log_copy};
+use super::{HostError, log_copy};
 use crate::disk::DiskError;
-use crate::migration::target::{Checkpoint, Incomplete, Target};
+use crate::migration::target::{Checkpoint, Incomplete, RestoreError, Target};
 use crate::net::port::Port;
 use crate::status::Role;
 
@@ -175,7 +175,7 @@ impl<'a> Driver<'a> {
     }
 
     /// Checks that this host can follow the guest, and configures its devices.
-    fn prepare_for(&mut self, boot: &Boot) -> Result<(), PairError> {
+    fn prepare_for(&mut self, boot: &Boot) -> Result<(), HostError> {
         self.host.check_kind(boot)?;
         self.host.adopt(boot)?;
         let primary = self.host.connection.as_ref().and_then(|connection| connection.peer_terms.as_ref());
@@ -190,13 +190,13 @@ impl<'a> Driver<'a> {
             && self.host.pairing == Pairing::Equal
             && !self.host.me.allows_other_cpu()
         {
-            return Err(HostError::OtherCpu(difference).into());
+            return Err(HostError::OtherCpu(difference));
         }
-        Ok(self.host.backends.configure(boot)?)
+        self.host.backends.configure(boot)
     }
 
     /// Creates the machine that the primary is about to boot, and lets it wait for the log.
-    fn load(&mut self, boot: &[u8]) -> Result<(), PairError> {
+    fn load(&mut self, boot: &[u8]) -> Result<(), HostError> {
         let boot = decode_boot(boot)?;
         self.prepare_for(&boot)?;
         let machine = Machine::new(&boot, Tracking::On)?;
@@ -205,13 +205,13 @@ impl<'a> Driver<'a> {
     }
 
     /// Lets `machine`, which has not started, wait for its log.
-    fn follow_from_boot(&mut self, machine: Machine) -> Result<(), PairError> {
+    fn follow_from_boot(&mut self, machine: Machine) -> Result<(), HostError> {
         let machine = AnyMachine::from(machine);
         self.host.control.watch(machine.safepoints());
         self.role.stream = EntryStream::new();
         let incoming = Incoming::new(machine.safepoints());
         let tap = self.host.control.tap(&machine, None)?;
-        let guest = Guest::replica_with(machine, tap, incoming, 0, self.host.environment())?;
+        let guest = Guest::replica(machine, tap, incoming, 0, self.host.environment())?;
         self.host.guest = Some(guest);
         Ok(())
     }
@@ -263,7 +263,7 @@ impl<'a> Driver<'a> {
         }
     }
 
-    fn on_connected(&mut self, stream: std::io::Result<Stream>) -> Result<(), PairError> {
+    fn on_connected(&mut self, stream: std::io::Result<Stream>) -> Result<(), HostError> {
         match stream {
             Ok(stream) => {
                 self.host.connection = Some(Connection::with_terms(stream, self.host.terms.clone()));
@@ -278,13 +278,13 @@ impl<'a> Driver<'a> {
         }
     }
 
-    fn on_flushed(&mut self, rest: Result<Bytes, DiskError>) -> Result<(), PairError> {
+    fn on_flushed(&mut self, rest: Result<Bytes, DiskError>) -> Result<(), HostError> {
         self.restored(&rest?)?;
         self.run_protocol()?;
         self.on_messages()
     }
 
-    fn on_done(&mut self, done: Result<EndReason, Halt>) -> Result<(), PairError> {
+    fn on_done(&mut self, done: Result<EndReason, Halt>) -> Result<(), HostError> {
         match done {
             Ok(reason) => {
                 if let Some(guest) = &mut self.host.guest {
@@ -308,7 +308,7 @@ impl<'a> Driver<'a> {
 impl RoleDriver for Driver<'_> {
     type Action = Action;
 
-    async fn step(&mut self) -> Result<(), PairError> {
+    async fn step(&mut self) -> Result<(), HostError> {
         let network = self.role.forwards_until.and(self.host.backends.network.clone());
         let has_backlog = self.role.checkpoint.as_ref().is_some_and(Checkpoint::has_backlog);
         let verified_log = self.verified_log();
@@ -327,7 +327,7 @@ impl RoleDriver for Driver<'_> {
     }
 
     /// Carries out the protocol's actions. Some of them produce an event for the protocol.
-    fn perform(&mut self, action: Action) -> Result<(), PairError> {
+    fn perform(&mut self, action: Action) -> Result<(), HostError> {
         match action {
             Action::Connect => {
                 // The next primary says whether there is one.
@@ -370,8 +370,8 @@ impl RoleDriver for Driver<'_> {
                     self.host.copy_log(&boot, log_copy::Start::State);
                 }
                 let disk = self.host.backends.disk.clone().filter(|disk| disk.takes_a_copy());
-                let blank = AnyBlank::create(&boot, self.host.tracking()).map_err(PairError::Target)?;
-                self.role.target = Some(Target::of(blank, &boot, disk)?);
+                let blank = AnyBlank::new(&boot, self.host.tracking()).map_err(RestoreError::Machine)?;
+                self.role.target = Some(Target::new(blank, &boot, disk)?);
             }
             Action::Apply(chunk) => {
                 let Some(target) = &mut self.role.target else {
@@ -461,7 +461,7 @@ impl RoleDriver for Driver<'_> {
         Ok(())
     }
 
-    fn settle(&mut self) -> Result<(), PairError> {
+    fn settle(&mut self) -> Result<(), HostError> {
         // Forward the requests that operators sent to this host just before it handed over.
         while self.protocol.phase() == Phase::Following
             && !self.broken
@@ -483,7 +483,7 @@ impl RoleDriver for Driver<'_> {
         0
     }
 
-    fn on_vcpu(&mut self, report: VcpuReport) -> Result<(), PairError> {
+    fn on_vcpu(&mut self, report: VcpuReport) -> Result<(), HostError> {
         match report {
             VcpuReport::WentLive(recording) => {
                 recording.events.start_timer();
@@ -499,21 +499,21 @@ impl RoleDriver for Driver<'_> {
         }
     }
 
-    fn on_log(&mut self, news: News) -> Result<(), PairError> {
+    fn on_log(&mut self, news: News) -> Result<(), HostError> {
         self.on_machine_log(news)
     }
 
-    fn on_accepted(&mut self, connection: Connection) -> Result<(), PairError> {
+    fn on_accepted(&mut self, connection: Connection) -> Result<(), HostError> {
         refuse(connection, Refusal::Busy);
         Ok(())
     }
 
-    fn on_switch(&mut self, reply: Reply) -> Result<(), PairError> {
+    fn on_switch(&mut self, reply: Reply) -> Result<(), HostError> {
         reply.refuse("this host does not run the machine".into());
         Ok(())
     }
 
-    fn refresh(&mut self) -> Result<(), PairError> {
+    fn refresh(&mut self) -> Result<(), HostError> {
         if self.role.forwards_until.take_if(|until| *until <= Instant::now()).is_some()
             && let Some(network) = &self.host.backends.network
         {

@@ -287,11 +287,8 @@ impl Listener {
     }
 
     /// The next connection whose hello has been received, but not handled. Cancelling the wait loses nothing.
-    pub async fn accept(&mut self) -> Connection {
-        self.accept_with(&Terms::default()).await
-    }
-
-    pub(super) async fn accept_with(&mut self, terms: &Terms) -> Connection {
+    /// This host announces `terms` to the peer.
+    pub(super) async fn accept(&mut self, terms: &Terms) -> Connection {
         let greet = |stream, address| {
             let greeted = Connection::greeted(stream, terms.clone());
             let failed = move |error: &ChannelError| {

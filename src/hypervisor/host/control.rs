@@ -30,10 +30,7 @@ use crate::keeper::{Keeper, Limits, Saved, Tap};
 use crate::migration::{VmHandle, snapshot};
 use crate::net::port::Port;
 use crate::net::user::tunnel;
-use crate::status::address::AddressFault;
-use crate::status::details::{Description, PairStatus, SafeModeCause, SnapshotStatus};
-use crate::status::space::VolumeInodes;
-use crate::status::{GuestState, Health, Meter, Role, Status, VolumeStatus};
+use crate::status::{GuestState, Health, Meter, PairStatus, Role, SafeModeCause, SnapshotStatus, Status, VolumeStatus};
 
 /// A request of the operator to a host's driver.
 #[derive(Debug)]
@@ -264,6 +261,10 @@ impl HostControl {
         self.has_lost_writes.store(true, SeqCst);
     }
 
+    pub(super) fn has_lost_writes(&self) -> bool {
+        self.has_lost_writes.load(SeqCst)
+    }
+
     fn follow_lease(&self) {
         let network = self.network.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some(lease) = network.and_then(|port| port.take_new_lease()) {
@@ -484,43 +485,23 @@ impl ControlHandler for HostControl {
         status.usage = self.meter.lock().unwrap_or_else(PoisonError::into_inner).read();
         status.uptime_ms = self.began.elapsed().as_millis() as u64;
         status.program = lockstep_transport::program_version().into();
-        status
-    }
-
-    fn safe_mode_cause(&self) -> Option<SafeModeCause> {
-        self.safe_mode_cause.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    fn snapshot_status(&self) -> Option<SnapshotStatus> {
-        self.snapshot_status.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    fn pair_status(&self) -> PairStatus {
-        self.pair_status.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    fn address(&self) -> Option<std::net::Ipv4Addr> {
-        self.network.lock().unwrap_or_else(PoisonError::into_inner).as_ref()?.address()
-    }
-
-    fn address_fault(&self) -> Option<AddressFault> {
-        self.network.lock().unwrap_or_else(PoisonError::into_inner).as_ref()?.address_fault()
-    }
-
-    fn volume_inodes(&self) -> VolumeInodes {
-        let disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner).upgrade();
-        disk.map(|disk| disk.inodes()).unwrap_or_default()
-    }
-
-    fn description(&self) -> Description {
+        status.safe_mode_cause = self.safe_mode_cause.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        status.snapshots = self.snapshot_status.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        status.pair = self.pair_status.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        status.has_lost_writes = self.has_lost_writes();
+        status.description.image = self.image.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        status.description.boot_time_ns = self.console.boot_time_ns();
         let network = self.network.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let image = self.image.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let ports = network.map(|port| port.published()).unwrap_or_default();
-        Description { image, ports, boot_time_ns: self.console.boot_time_ns() }
-    }
-
-    fn has_lost_writes(&self) -> bool {
-        self.has_lost_writes.load(SeqCst)
+        if let Some(port) = network {
+            status.address = port.address();
+            status.address_fault = port.address_fault();
+            status.description.ports = port.published();
+        }
+        if matches!(status.role, Role::Primary | Role::Unprotected) {
+            let disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner).upgrade();
+            status.volume_inodes = disk.map(|disk| disk.inodes()).unwrap_or_default();
+        }
+        status
     }
 
     fn command(&self, command: Command, requester: &Requester) -> Result<Pending, ControlError> {
@@ -566,7 +547,7 @@ impl ControlHandler for HostControl {
         let port = self.network.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let port = port.ok_or(ControlError::NotPossible("the guest has no network card: boot it with `--net user`"))?;
         let vm = self.status.lock().unwrap_or_else(PoisonError::into_inner).vm.clone();
-        Ok((vm.clone(), Box::new(|reader, writer| task::any(tunnel::serve_for(Some(vm), port, reader, writer)))))
+        Ok((vm.clone(), Box::new(|reader, writer| task::any(tunnel::serve(Some(vm), port, reader, writer)))))
     }
 
     fn snapshot(&self, requester: &Requester) -> Result<mpsc::Receiver<Vec<u8>>, ControlError> {

@@ -12,7 +12,7 @@ use lockstep_replication::input::Input;
 use lockstep_replication::message::{Envelope, Message};
 use lockstep_replication::phase::Phase;
 
-use super::PairError;
+use super::HostError;
 use super::channel::{ChannelEvent, Connection};
 use super::control::{Reply, Request};
 use super::guest::{Guest, VcpuReport};
@@ -39,13 +39,13 @@ pub(super) trait RoleDriver {
     type Action;
 
     /// Waits for the next event and handles it.
-    async fn step(&mut self) -> Result<(), PairError>;
+    async fn step(&mut self) -> Result<(), HostError>;
 
     /// Carries out an action of the protocol. Events that result from it are added to `inputs`.
-    fn perform(&mut self, action: Self::Action) -> Result<(), PairError>;
+    fn perform(&mut self, action: Self::Action) -> Result<(), HostError>;
 
     /// Called after each event, to do what has become possible or necessary.
-    fn settle(&mut self) -> Result<(), PairError>;
+    fn settle(&mut self) -> Result<(), HostError>;
 
     /// Checks a message before the protocol handles it. An error means that the message cannot be used; then the
     /// connection is given up.
@@ -62,19 +62,19 @@ pub(super) trait RoleDriver {
     fn guest_clock_ns(&self) -> u64;
 
     /// Handles a report of the vCPU thread.
-    fn on_vcpu(&mut self, report: VcpuReport) -> Result<(), PairError>;
+    fn on_vcpu(&mut self, report: VcpuReport) -> Result<(), HostError>;
 
     /// Handles news of the machine log.
-    fn on_log(&mut self, news: News) -> Result<(), PairError>;
+    fn on_log(&mut self, news: News) -> Result<(), HostError>;
 
     /// A backup has connected.
-    fn on_accepted(&mut self, connection: Connection) -> Result<(), PairError>;
+    fn on_accepted(&mut self, connection: Connection) -> Result<(), HostError>;
 
     /// An operator wants the other host to take over.
-    fn on_switch(&mut self, reply: Reply) -> Result<(), PairError>;
+    fn on_switch(&mut self, reply: Reply) -> Result<(), HostError>;
 
     /// Called regularly, to check for failures that cause no event.
-    fn refresh(&mut self) -> Result<(), PairError>;
+    fn refresh(&mut self) -> Result<(), HostError>;
 
     /// Updates the status.
     fn report(&mut self);
@@ -94,7 +94,7 @@ where
     }
 
     /// Runs until the role changes or ends.
-    pub async fn drive(mut self) -> Result<NextRole, PairError> {
+    pub async fn drive(mut self) -> Result<NextRole, HostError> {
         let mut shown = Phase::Unknown;
         self.run_protocol()?;
         // Handle messages that were received before the change of roles.
@@ -124,7 +124,7 @@ where
     }
 
     /// Handles the events that both roles have.
-    pub fn on_event(&mut self, event: Event) -> Result<(), PairError> {
+    pub fn on_event(&mut self, event: Event) -> Result<(), HostError> {
         match event {
             Event::Refresh => {
                 self.report();
@@ -158,14 +158,14 @@ where
     }
 
     /// Lets the protocol do what is due.
-    pub fn on_time(&mut self) -> Result<(), PairError> {
+    pub fn on_time(&mut self) -> Result<(), HostError> {
         self.report_executed()?;
         let guest_clock_ns = self.guest_clock_ns();
         self.feed(Input::Tick { guest_clock_ns })
     }
 
     /// Ends this host's part if the machine does not depend on it.
-    fn on_leave(&mut self, reply: Reply) -> Result<(), PairError> {
+    fn on_leave(&mut self, reply: Reply) -> Result<(), HostError> {
         match self.protocol.phase() {
             Phase::Waiting => reply.accept("this primary ends; its guest has not started".into()),
             Phase::Connecting
@@ -183,13 +183,13 @@ where
     }
 
     /// Passes an event to the protocol and carries out the resulting actions.
-    pub fn feed(&mut self, input: Input) -> Result<(), PairError> {
+    pub fn feed(&mut self, input: Input) -> Result<(), HostError> {
         self.inputs.push_back(input);
         self.run_protocol()
     }
 
     /// Passes all waiting events to the protocol and carries out the resulting actions.
-    pub fn run_protocol(&mut self) -> Result<(), PairError> {
+    pub fn run_protocol(&mut self) -> Result<(), HostError> {
         let mut closing = false;
         loop {
             if std::mem::take(&mut self.broken) {
@@ -217,14 +217,14 @@ where
     }
 
     /// Reports the progress of a replaying machine to the protocol.
-    pub fn report_executed(&mut self) -> Result<(), PairError> {
+    pub fn report_executed(&mut self) -> Result<(), HostError> {
         let Some(incoming) = self.host.guest.as_ref().and_then(Guest::incoming) else { return Ok(()) };
         let (entries, sent_at) = incoming.executed();
         self.feed(Input::Executed { entries, sent_at })
     }
 
     /// Handles the messages that have been received.
-    pub fn on_messages(&mut self) -> Result<(), PairError> {
+    pub fn on_messages(&mut self) -> Result<(), HostError> {
         // Messages after a change of roles are for the next driver.
         while self.next_role.is_none() && !self.messages_wait() {
             let Some(connection) = &mut self.host.connection else { return Ok(()) };
@@ -254,7 +254,7 @@ where
     }
 
     /// The connection has failed.
-    fn lose(&mut self, error: &(dyn std::error::Error + 'static)) -> Result<(), PairError> {
+    fn lose(&mut self, error: &(dyn std::error::Error + 'static)) -> Result<(), HostError> {
         tracing::debug!(error, "the logging channel");
         self.feed(Input::Disconnected)
     }

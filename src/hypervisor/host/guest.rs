@@ -14,7 +14,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use lockstep_machine::any::AnyMachine;
 use lockstep_machine::log::codec::Encoder;
-use lockstep_machine::machine::Machine;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{EndReason, Halt};
 use lockstep_machine::machine::pages::{DirtyLog, Pages};
@@ -141,12 +140,7 @@ pub struct Guest {
 
 impl Guest {
     /// Runs `machine` live with the events of `recording`, and logs to its `outgoing`.
-    pub fn live(machine: Machine, recording: Recording, environment: Environment) -> Result<Self, HostError> {
-        Self::live_with(machine.into(), None, recording, environment)
-    }
-
-    /// The same with a tap.
-    pub(super) fn live_with(
+    pub fn live(
         machine: AnyMachine,
         tap: Option<Tap>,
         recording: Recording,
@@ -162,16 +156,6 @@ impl Guest {
 
     /// Lets `machine` replay the log from `incoming`. The last clock value that the guest has read is `clock_ns`.
     pub fn replica(
-        machine: Machine,
-        incoming: Arc<Incoming>,
-        clock_ns: u64,
-        environment: Environment,
-    ) -> Result<Self, HostError> {
-        Self::replica_with(machine.into(), None, incoming, clock_ns, environment)
-    }
-
-    /// The same with a tap.
-    pub(super) fn replica_with(
         machine: AnyMachine,
         tap: Option<Tap>,
         incoming: Arc<Incoming>,

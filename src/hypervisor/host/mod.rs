@@ -23,7 +23,6 @@ pub mod machine_log;
 pub mod name_in_use;
 pub mod outgoing;
 pub mod pair;
-mod pair_error;
 pub mod pair_settings;
 mod primary;
 mod relief;
@@ -38,11 +37,11 @@ pub mod vcpu_thread;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use lockstep_machine::any::AnyError;
 use lockstep_machine::machine::MachineError;
 use lockstep_machine::machine::interface::{EndReason, Halt};
 use lockstep_replication::StopReason;
 
-pub use self::pair_error::PairError;
 use crate::disk::DiskError;
 
 /// Time between two horizons. A backup computes as fast as its primary, so when it has reached one horizon it needs all
@@ -62,9 +61,9 @@ pub enum Outcome {
 /// The errors of a host.
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
-    /// The machine cannot be created.
+    /// The machine cannot be created, or refuses a state.
     #[error(transparent)]
-    Machine(#[from] MachineError),
+    Machine(#[from] AnyError),
     /// The running machine failed.
     #[error("the machine cannot go on")]
     Halt(#[from] Halt),
@@ -111,6 +110,23 @@ pub enum HostError {
     /// The received state of a running guest cannot be restored.
     #[error(transparent)]
     Restore(#[from] crate::migration::target::RestoreError),
+    /// An option needs the deterministic machine, but the guest has a stock kernel.
+    #[error("cannot run a stock kernel (--kernel): {option} needs replay, and such a kernel cannot be replayed")]
+    StockKernel {
+        /// The option.
+        option: &'static str,
+    },
+    /// No backup can verify this guest's outputs.
+    #[error(
+        "--verify-outputs needs a guest that was booted with it or with --any-cpu, and excludes --release-on quorum"
+    )]
+    CannotVerify,
+}
+
+impl From<MachineError> for HostError {
+    fn from(error: MachineError) -> Self {
+        HostError::Machine(error.into())
+    }
 }
 
 /// How often to take a digest, and where to store a copy of the log.

@@ -31,8 +31,7 @@ use super::machine_log::earlier::BootArbiter;
 use super::outgoing::Outgoing;
 use super::state::{HostState, NextRole};
 use super::terms::Terms;
-use super::{LogSettings, Outcome, PairError, backup, primary, relief, system};
-use crate::control::handler::ControlHandler;
+use super::{HostError, LogSettings, Outcome, backup, primary, relief, system};
 use crate::migration::source;
 use crate::status::Role;
 use crate::stop::{LOSS_LINGER, WritesLost};
@@ -89,7 +88,7 @@ pub struct PairEnd {
 }
 
 /// Runs a host of a pair until its machine has ended or the protocol stops the host.
-pub async fn run_host(site: HostConfig, start: Start) -> Result<PairEnd, PairError> {
+pub async fn run(site: HostConfig, start: Start) -> Result<PairEnd, HostError> {
     let rejoin = site.rejoin;
     let HostConfig { me, settings, log_settings, transfer, backends, control, arbiter, listener, peers, .. } = site;
     control.set_network(backends.network.clone());
@@ -152,7 +151,7 @@ async fn run_roles(
     start: Start,
     rejoin: bool,
     restores: &mut bool,
-) -> Result<(), PairError> {
+) -> Result<(), HostError> {
     let mut next_role = match start {
         Start::Backup => backup::Driver::new(host).drive().await?,
         Start::MachineLog => backup::Driver::from_machine_log(host).drive().await?,
@@ -198,10 +197,10 @@ fn has_lost_machine(host: &HostState) -> bool {
 }
 
 /// Creates the machine; its guest starts later.
-fn prepare(host: &mut HostState, boot: &Boot) -> Result<(AnyMachine, Recording), PairError> {
+fn prepare(host: &mut HostState, boot: &Boot) -> Result<(AnyMachine, Recording), HostError> {
     host.check_kind(boot)?;
     host.adopt(boot)?;
-    let machine = AnyMachine::create(boot, host.tracking()).map_err(PairError::Machine)?;
+    let machine = AnyMachine::new(boot, host.tracking())?;
     let safepoints = machine.safepoints();
     host.control.watch(safepoints.clone());
     host.backends.configure_network(boot)?;
@@ -230,7 +229,7 @@ fn loss(host: &HostState) -> Option<ExitReport> {
 }
 
 /// Stops the vCPU thread and closes all files. `restores`: this host was still restoring the guest.
-async fn finish(mut host: HostState, result: Result<(), PairError>, restores: bool) -> Result<PairEnd, PairError> {
+async fn finish(mut host: HostState, result: Result<(), HostError>, restores: bool) -> Result<PairEnd, HostError> {
     if result.is_err() {
         host.backends.not_live(Role::Retired);
         host.control.set_live(false);

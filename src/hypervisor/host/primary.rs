@@ -36,7 +36,7 @@ use super::machine_log::snapshots::SnapshotThread;
 use super::machine_log::{HostLog, News};
 use super::outgoing::Batch;
 use super::state::{self, HostState, NextRole, refuse};
-use super::{PairError, log_copy};
+use super::{HostError, log_copy};
 use crate::migration::source::{self, Sent, Source};
 use crate::net::forwarded;
 use crate::status::Role;
@@ -113,7 +113,7 @@ impl<'a> Driver<'a> {
     }
 
     /// The driver of a machine that has just gone live on this host.
-    pub fn survivor(host: &'a mut HostState, protocol: Box<Primary>, takeover: Takeover) -> Result<Self, PairError> {
+    pub fn survivor(host: &'a mut HostState, protocol: Box<Primary>, takeover: Takeover) -> Result<Self, HostError> {
         let recording = host.guest.as_ref().and_then(Guest::recording).cloned().expect("the guest runs here");
         let has_mixed_hosts = host.control.settings().has_mixed_hosts;
         let coordinator = Coordinator::survivor(coordination::config(host), &protocol, takeover, has_mixed_hosts);
@@ -135,7 +135,7 @@ impl<'a> Driver<'a> {
     }
 
     /// Lets a new backup prepare its machine. The coordinator says when the state follows.
-    fn announce_transfer(&mut self) -> Result<(), PairError> {
+    fn announce_transfer(&mut self) -> Result<(), HostError> {
         if let Some(guest) = &self.host.guest {
             self.send(Message::Transfer(encode_boot(&guest.boot)?.into()));
         }
@@ -168,7 +168,7 @@ impl<'a> Driver<'a> {
         self.host.copy_log(machine.boot(), log_copy::Start::Boot);
     }
 
-    fn start_guest(&mut self) -> Result<(), PairError> {
+    fn start_guest(&mut self) -> Result<(), HostError> {
         self.host.backends.set_durable(self.role.coordinator.output_limit(self.host.stored()));
         let Some(machine) = self.role.unstarted.take() else { return Ok(()) };
         let generation = self.protocol.common().generation;
@@ -178,14 +178,14 @@ impl<'a> Driver<'a> {
         self.host.control.set_live(true);
         tracing::info!(generation, ?protection, "the guest starts");
         let tap = self.host.control.tap(&machine, None)?;
-        self.host.guest = Some(Guest::live_with(machine, tap, self.role.recording.clone(), self.host.environment())?);
+        self.host.guest = Some(Guest::live(machine, tap, self.role.recording.clone(), self.host.environment())?);
         self.host.operate();
         self.notify(Event::GuestRuns);
         // A backup may have connected while the machine log began.
         if self.protocol.phase() == Phase::Transferring { self.announce_transfer() } else { Ok(()) }
     }
 
-    fn on_logged(&mut self) -> Result<(), PairError> {
+    fn on_logged(&mut self) -> Result<(), HostError> {
         let spare = std::mem::take(&mut self.role.spare);
         let Some(batch) = self.role.recording.outgoing.take(spare) else { return Ok(()) };
         let Batch { first, count, bytes, is_awaited } = batch;
@@ -210,7 +210,7 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    fn on_transfer(&mut self, sent: Sent) -> Result<(), PairError> {
+    fn on_transfer(&mut self, sent: Sent) -> Result<(), HostError> {
         match sent {
             Sent::Chunk(bytes) => {
                 self.send(Message::Chunk(bytes.into()));
@@ -230,7 +230,7 @@ impl<'a> Driver<'a> {
         }
     }
 
-    fn handle_report(&mut self, report: VcpuReport) -> Result<(), PairError> {
+    fn handle_report(&mut self, report: VcpuReport) -> Result<(), HostError> {
         match report {
             VcpuReport::Done(done) => self.on_done(done),
             VcpuReport::Follows(incoming, position) => {
@@ -259,7 +259,7 @@ impl<'a> Driver<'a> {
         }
     }
 
-    fn on_done(&mut self, done: Result<EndReason, Halt>) -> Result<(), PairError> {
+    fn on_done(&mut self, done: Result<EndReason, Halt>) -> Result<(), HostError> {
         self.on_logged()?;
         if let Some(source) = &mut self.role.source {
             source.cancel();
@@ -283,7 +283,7 @@ impl<'a> Driver<'a> {
 impl RoleDriver for Driver<'_> {
     type Action = Action;
 
-    async fn step(&mut self) -> Result<(), PairError> {
+    async fn step(&mut self) -> Result<(), HostError> {
         let outgoing = self.role.recording.outgoing.clone();
         let follows = self.has_follower();
         let rests = outgoing.is_resting();
@@ -313,7 +313,7 @@ impl RoleDriver for Driver<'_> {
         }
     }
 
-    fn perform(&mut self, action: Action) -> Result<(), PairError> {
+    fn perform(&mut self, action: Action) -> Result<(), HostError> {
         self.role.coordinator.on_action(&action);
         match action {
             Action::Send(mut envelope) => {
@@ -415,7 +415,7 @@ impl RoleDriver for Driver<'_> {
         Ok(())
     }
 
-    fn settle(&mut self) -> Result<(), PairError> {
+    fn settle(&mut self) -> Result<(), HostError> {
         if self.host.control.is_shutting_down() && self.host.connection.is_some() {
             self.feed(Input::Disconnected)?;
         }
@@ -467,7 +467,7 @@ impl RoleDriver for Driver<'_> {
         self.role.recording.events.guest_ns()
     }
 
-    fn on_vcpu(&mut self, report: VcpuReport) -> Result<(), PairError> {
+    fn on_vcpu(&mut self, report: VcpuReport) -> Result<(), HostError> {
         if !matches!(report, VcpuReport::Done(Ok(_)) | VcpuReport::Follows(..)) {
             return self.handle_report(report);
         }
@@ -476,7 +476,7 @@ impl RoleDriver for Driver<'_> {
         self.coordinate()
     }
 
-    fn on_log(&mut self, news: News) -> Result<(), PairError> {
+    fn on_log(&mut self, news: News) -> Result<(), HostError> {
         match news {
             News::Ready(log) => {
                 if let Some(machine_log) = &mut self.host.machine_log {
@@ -491,7 +491,7 @@ impl RoleDriver for Driver<'_> {
         }
     }
 
-    fn on_accepted(&mut self, connection: Connection) -> Result<(), PairError> {
+    fn on_accepted(&mut self, connection: Connection) -> Result<(), HostError> {
         if self.host.connection.is_some() || self.host.control.is_shutting_down() {
             refuse(connection, Refusal::Busy);
             return Ok(());
@@ -502,7 +502,7 @@ impl RoleDriver for Driver<'_> {
         self.on_messages()
     }
 
-    fn on_switch(&mut self, reply: Reply) -> Result<(), PairError> {
+    fn on_switch(&mut self, reply: Reply) -> Result<(), HostError> {
         if self.role.switch.is_some() {
             // An earlier request still waits for its answer.
             reply.refuse(NoSwitch::UnderWay.to_string());
@@ -512,7 +512,7 @@ impl RoleDriver for Driver<'_> {
         self.feed(Input::SwitchRequested)
     }
 
-    fn refresh(&mut self) -> Result<(), PairError> {
+    fn refresh(&mut self) -> Result<(), HostError> {
         // Without a backup, nothing else takes entries that nobody awaits. The machine log needs them, too.
         self.on_logged()?;
         self.end_rest_if_running();

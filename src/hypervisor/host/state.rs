@@ -21,6 +21,7 @@ use lockstep_replication::output_gate::Gated;
 use lockstep_replication::{Identity, Method, Pairing, ReleaseOn, Settings, StopReason};
 use lockstep_transport::timer::Timer;
 
+use super::HostError;
 use super::LogSettings;
 use super::arbiter_client::ArbiterClient;
 use super::backends::HostBackends;
@@ -29,7 +30,6 @@ use super::control::{HostControl, KindRates, Rate, Request};
 use super::guest::{Environment, Guest, VcpuReport, vcpu_report};
 use super::log_copy::{self, LogCopy};
 use super::machine_log::{HostLog, NewLog, News, news};
-use super::pair_error::{NeedsReplay, PairError};
 use super::terms::Terms;
 use crate::migration::{VmHandle, source};
 use crate::status::Role;
@@ -121,7 +121,7 @@ impl HostState {
             report = vcpu_report(&mut self.guest) => Event::Vcpu(report),
             answer = self.arbiter_client.answer() => Event::Answer(answer),
             () = self.timer.until(deadline_ns.map_or(refresh_ns, |at| at.min(refresh_ns))) => Event::Time,
-            connection = self.listener.accept_with(&self.terms) => Event::Accepted(connection),
+            connection = self.listener.accept(&self.terms) => Event::Accepted(connection),
             request = self.control.requested() => Event::Requested(request),
             news = news(&mut self.machine_log), if has_room => Event::Log(news),
         }
@@ -145,13 +145,13 @@ impl HostState {
     }
 
     /// Sets the terms for the machine that this host is about to have.
-    pub fn adopt(&mut self, boot: &Boot) -> Result<(), PairError> {
+    pub fn adopt(&mut self, boot: &Boot) -> Result<(), HostError> {
         let ignores_backup = self.machine_log.as_ref().is_some_and(|log| log.release_on() == ReleaseOn::Quorum);
         self.terms.takes_any_cpu = Revision::of(boot) >= Revision::V6 && !ignores_backup;
         self.guest_cpu = Some(Description::of(&boot.cpuid).cpu);
         self.terms.takes_checkpoints = self.takes_checkpoints();
         if self.terms.pair.verifies_outputs && !self.terms.takes_any_cpu {
-            Err(PairError::CannotVerify)
+            Err(HostError::CannotVerify)
         } else {
             Ok(())
         }
@@ -227,14 +227,14 @@ impl HostState {
     }
 
     /// Refuses a stock kernel if this host is set up for something that needs replay.
-    pub fn check_kind(&self, boot: &Boot) -> Result<(), PairError> {
+    pub fn check_kind(&self, boot: &Boot) -> Result<(), HostError> {
         let needs_replay = [
             (!self.takes_checkpoints(), "--protect replay"),
             (self.log_settings.file.is_some() && !self.log_settings.scratch, "--log"),
             (self.control.keeper().is_some(), "--keep-last"),
         ];
         let option = needs_replay.into_iter().find(|(is_given, _)| *is_given && stock::is_stock(boot));
-        option.map_or(Ok(()), |(_, option)| Err(PairError::StockKernel(NeedsReplay(option))))
+        option.map_or(Ok(()), |(_, option)| Err(HostError::StockKernel { option }))
     }
 
     /// Whether the machine of this host has to take digests.

@@ -6,6 +6,7 @@ use std::io::{self, Read, Write};
 use std::thread;
 use std::time::Duration;
 
+use lockstep_machine::any::{AnyBlank, AnyError};
 use lockstep_machine::log::file::{LogError, LogReader, LogWriter, StateFrame};
 use lockstep_machine::machine::pages::Pages;
 use lockstep_machine::machine::snapshot::Boot;
@@ -150,9 +151,9 @@ fn restore_as<R: Read>(
     tracking: Tracking,
 ) -> Result<(Machine, Option<GuestState>), RestoreError> {
     if !reader.state_comes() {
-        return Ok((Machine::of_revision(revision, reader.boot(), tracking)?, None));
+        return Ok((Machine::of_revision(revision, reader.boot(), tracking).map_err(AnyError::from)?, None));
     }
-    let mut target = Target::new(reader.boot(), tracking, None)?;
+    let mut target = Target::new(AnyBlank::new(reader.boot(), tracking)?, reader.boot(), None)?;
     let state = read(reader, |chunk| target.apply(chunk))?;
     Ok((target.finish(&state)?.with_revision(revision), Some(state)))
 }

@@ -128,18 +128,7 @@ impl Source {
     /// Begins to copy `vm` and its `disk` on a separate thread, which may run a moment longer than this value exists.
     /// `at_pause` is called on the vCPU thread whenever the guest is paused. If the copy cannot begin, it is reported
     /// as [failed](Sent::Failed), and the guest continues to run.
-    pub fn begin(
-        transfer: u64,
-        vm: VmHandle,
-        disk: Option<Arc<DiskPort>>,
-        settings: Settings,
-        at_pause: impl Fn(Pause) + Clone + Send + 'static,
-    ) -> Self {
-        Self::begin_with(transfer, vm, disk, settings, Checkpoints::default(), at_pause)
-    }
-
-    /// The same, with what the backup's checkpoints depend on.
-    pub(crate) fn begin_with(
+    pub(crate) fn begin(
         transfer: u64,
         vm: VmHandle,
         disk: Option<Arc<DiskPort>>,

@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use lockstep_machine::any::{AnyBlank, AnyError, AnyMachine};
 use lockstep_machine::log::file::LogError;
+use lockstep_machine::machine::Machine;
 use lockstep_machine::machine::snapshot::Boot;
-use lockstep_machine::machine::{Machine, MachineError};
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_machine::stock::StockError;
 
@@ -51,7 +51,7 @@ pub enum RestoreError {
     State(#[from] StateBytesError),
     /// The machine cannot be created.
     #[error(transparent)]
-    Machine(#[from] MachineError),
+    Machine(#[from] AnyError),
 }
 
 /// The last complete checkpoint of a guest that runs on the primary, and pieces of the next one.
@@ -86,7 +86,7 @@ impl Incomplete {
 
     /// Loads them into the `blank` of the machine that this host has handed over in a switch.
     pub fn load_over(self, blank: AnyBlank, boot: &Boot) -> Result<Target, RestoreError> {
-        let mut target = Target::of(blank, boot, None)?;
+        let mut target = Target::new(blank, boot, None)?;
         self.chunks.iter().try_for_each(|chunk| target.apply(chunk))?;
         Ok(target)
     }
@@ -97,7 +97,7 @@ impl Checkpoint {
     /// host could not continue from it.
     pub(crate) fn begin(mut target: Target, state: GuestState) -> Result<Self, AnyError> {
         target.bar.finish();
-        target.blank.check_state(&state.machine)?;
+        target.blank.check(&state.machine)?;
         let (backlog, next) = Default::default();
         Ok(Checkpoint { target, backlog, state, received_ns: boot_clock_ns(), next })
     }
@@ -133,9 +133,9 @@ impl Checkpoint {
     }
 
     /// The machine of the last complete checkpoint, the rest of the guest's state, and when that arrived.
-    pub(crate) fn restore_any(self) -> Result<(AnyMachine, GuestState, u64), AnyError> {
+    pub(crate) fn restore(self) -> Result<(AnyMachine, GuestState, u64), AnyError> {
         let age = Duration::from_nanos(boot_clock_ns().saturating_sub(self.received_ns));
-        Ok((self.target.blank.resume(&self.state.machine, age)?, self.state, self.received_ns))
+        Ok((self.target.blank.finish(&self.state.machine, age)?, self.state, self.received_ns))
     }
 }
 
@@ -151,7 +151,7 @@ pub struct Target {
 impl Target {
     /// Prepares `blank`, which has the boot data `boot`. The image of `disk`, if given, is overwritten with the received
     /// copy.
-    pub(crate) fn of(blank: AnyBlank, boot: &Boot, disk: Option<Arc<DiskPort>>) -> Result<Self, RestoreError> {
+    pub fn new(blank: AnyBlank, boot: &Boot, disk: Option<Arc<DiskPort>>) -> Result<Self, RestoreError> {
         if let Some(disk) = &disk {
             disk.begin_receiving()?;
         }
@@ -182,7 +182,7 @@ impl Target {
     }
 
     /// Loads the rest of the state, and returns the machine for a replay.
-    pub(crate) fn resume(self, state: &GuestState) -> Result<Machine, AnyError> {
+    pub fn finish(self, state: &GuestState) -> Result<Machine, AnyError> {
         self.bar.finish();
         match self.blank {
             AnyBlank::Deterministic(blank) => Ok(blank.finish(&state.machine)?),

@@ -6,11 +6,12 @@ use lockstep_replication::Method;
 use lockstep_replication::phase::Phase;
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use std::net::Ipv4Addr;
 
 pub mod address;
 mod arbiter;
 mod backends;
-pub mod details;
+mod guest;
 pub mod histogram;
 pub mod kernel;
 mod log;
@@ -20,9 +21,15 @@ mod usage;
 
 pub use arbiter::{ArbiterStatus, RegisterStatus};
 pub use backends::{ConsoleStatus, DiskStatus, LogKindStatus, NetStatus, VolumeStatus, VolumeUsage};
+pub use guest::{Description, PairStatus, SafeModeCause, SnapshotStatus, StoringStatus};
 pub use log::{LogNodePart, LogNodeStatus, LogStatus};
 pub(crate) use usage::Meter;
 pub use usage::Usage;
+
+use address::AddressFault;
+use kernel::Kernel;
+use services::ServiceStatus;
+use space::{GuestMemory, VolumeInodes};
 
 /// The role of a host for its machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, bincode::Encode, bincode::Decode)]
@@ -161,6 +168,9 @@ pub struct StretchStatus {
 }
 
 /// The full status of a host and its machine. Fields that do not apply to the host's role are `None`.
+///
+/// It serializes as the JSON that users see. The fields that this leaves out cross the console port too: `to_wire` adds
+/// them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Status {
@@ -248,6 +258,45 @@ pub struct Status {
     pub stretch: Option<StretchStatus>,
     /// The console.
     pub console: ConsoleStatus,
+    /// What runs the guest on this host: `kvm` or `process`.
+    #[serde(skip_serializing)]
+    pub backend: Option<String>,
+    /// The guest's kernel. `None`: this host has no machine yet.
+    #[serde(skip_serializing)]
+    pub kernel: Option<Kernel>,
+    /// Why the guest runs in safe mode. `None`: it does not.
+    #[serde(rename = "safe_mode", skip_serializing)]
+    pub safe_mode_cause: Option<SafeModeCause>,
+    /// How this host stores the guest's output. `None`: it is not meant to.
+    #[serde(skip_serializing)]
+    pub storing: Option<StoringStatus>,
+    /// The snapshots of the machine log. `None`: this host makes none.
+    #[serde(skip_serializing)]
+    pub snapshots: Option<SnapshotStatus>,
+    /// Whether the guest has ended here without all of its writes.
+    #[serde(skip_serializing)]
+    pub has_lost_writes: bool,
+    /// The services that share the VM, if this host runs it.
+    #[serde(skip_serializing)]
+    pub services: Vec<ServiceStatus>,
+    /// The guest's `--address` or its lease, if this host runs it.
+    #[serde(skip_serializing)]
+    pub address: Option<Ipv4Addr>,
+    /// What is wrong with that address.
+    #[serde(skip_serializing)]
+    pub address_fault: Option<AddressFault>,
+    /// The guest's memory, if this host runs it and its kernel says.
+    #[serde(skip_serializing)]
+    pub guest_memory: Option<GuestMemory>,
+    /// The inodes of its named volumes, likewise.
+    #[serde(skip_serializing)]
+    pub volume_inodes: VolumeInodes,
+    /// How the guest gets along with other processors.
+    #[serde(flatten, skip_serializing)]
+    pub pair: PairStatus,
+    /// What lists show of the guest.
+    #[serde(skip_serializing)]
+    pub description: Description,
 }
 
 /// The kind that preemptions have in [`Status::log_kinds`] while the guest runs in safe mode.
@@ -256,6 +305,51 @@ pub(crate) const SAFE_MODE: &str = "safe-mode";
 pub(crate) const ONLY_JOIN_WAITS: &str = " (only a new backup waits)";
 
 impl Status {
+    /// The JSON for the console port, which has all fields.
+    pub(crate) fn to_wire(&self) -> serde_json::Result<Vec<u8>> {
+        #[derive(Serialize)]
+        struct Wire<'a> {
+            #[serde(flatten)]
+            public: &'a Status,
+            backend: &'a Option<String>,
+            kernel: &'a Option<Kernel>,
+            safe_mode: &'a Option<SafeModeCause>,
+            storing: Option<StoringStatus>,
+            snapshots: &'a Option<SnapshotStatus>,
+            #[serde(skip_serializing_if = "std::ops::Not::not")]
+            has_lost_writes: bool,
+            #[serde(skip_serializing_if = "<[_]>::is_empty")]
+            services: &'a [ServiceStatus],
+            #[serde(skip_serializing_if = "Option::is_none")]
+            address: Option<Ipv4Addr>,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            address_fault: Option<&'a AddressFault>,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            guest_memory: Option<&'a GuestMemory>,
+            #[serde(skip_serializing_if = "VolumeInodes::is_empty")]
+            volume_inodes: &'a VolumeInodes,
+            #[serde(flatten)]
+            pair: &'a PairStatus,
+            description: &'a Description,
+        }
+        serde_json::to_vec(&Wire {
+            public: self,
+            backend: &self.backend,
+            kernel: &self.kernel,
+            safe_mode: &self.safe_mode_cause,
+            storing: self.storing,
+            snapshots: &self.snapshots,
+            has_lost_writes: self.has_lost_writes,
+            services: &self.services,
+            address: self.address,
+            address_fault: self.address_fault.as_ref(),
+            guest_memory: self.guest_memory.as_ref(),
+            volume_inodes: &self.volume_inodes,
+            pair: &self.pair,
+            description: &self.description,
+        })
+    }
+
     /// What this host waits for, if that keeps it from doing its work.
     pub fn blocked_by(&self) -> Option<&str> {
         self.waits_for.as_deref().filter(|it| !it.ends_with(ONLY_JOIN_WAITS))
@@ -414,6 +508,28 @@ pub fn duration(ns: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn internal_fields_cross_the_wire_and_stay_out_of_the_public_json() {
+        let status = Status {
+            backend: Some("kvm".into()),
+            kernel: Some(Kernel::default()),
+            safe_mode_cause: Some(SafeModeCause::default()),
+            storing: Some(StoringStatus::default()),
+            snapshots: Some(SnapshotStatus::default()),
+            has_lost_writes: true,
+            services: vec![ServiceStatus::default()],
+            address: Some(Ipv4Addr::LOCALHOST),
+            address_fault: Some(AddressFault::NoLease),
+            guest_memory: Some(GuestMemory::default()),
+            volume_inodes: VolumeInodes::from([Default::default()]),
+            pair: PairStatus { any_cpu: true, ..PairStatus::default() },
+            description: Description { boot_time_ns: Some(1), ..Description::default() },
+            ..Status::default()
+        };
+        assert_eq!(serde_json::from_slice::<Status>(&status.to_wire().unwrap()).unwrap(), status);
+        assert_eq!(serde_json::to_string(&status).unwrap(), serde_json::to_string(&Status::default()).unwrap());
+    }
 
     #[test]
     fn survives_json_and_tolerates_a_status_with_fewer_fields() {

@@ -157,12 +157,7 @@ impl Manager {
         self.culprits.used_at = Some(now);
     }
 
-    /// A node has reported.
-    pub fn on_status(&mut self, now: u64, node: NodeId, status: Status) {
-        self.on_report(now, node, status, None);
-    }
-
-    /// The same with the history of its copy.
+    /// A node has reported its status, and perhaps the history of its copy.
     pub fn on_report(&mut self, now: u64, node: NodeId, status: Status, lineage: Option<Lineage>) {
         if lineage.is_some() || self.histories.is_some() {
             self.histories.get_or_insert_default().on_report(node, &status, lineage);
@@ -244,12 +239,8 @@ impl Manager {
 
     /// Makes the report to all managers from the status of this manager's own node. The pings of a node show only which
     /// members are silent, so this adds the links to and from nodes outside of the chain.
-    pub fn report(&mut self, now: u64, config: &Config, status: Status) -> Status {
-        self.report_with(now, config, status, None)
-    }
-
-    /// The same with the history of that node's copy. It joins no chain that would overwrite confirmed records.
-    pub fn report_with(&mut self, now: u64, config: &Config, mut status: Status, lineage: Option<Lineage>) -> Status {
+    /// `lineage` is the history of that node's copy. It joins no chain that would overwrite confirmed records.
+    pub fn report(&mut self, now: u64, config: &Config, mut status: Status, lineage: Option<Lineage>) -> Status {
         let Some(me) = self.me else { return status };
         let is_outside = |node| config.member(node).is_none();
         let heard_since = now.saturating_sub(self.patience_ns / 3);
@@ -574,10 +565,10 @@ mod tests {
     fn a_volume_does_not_start_from_a_new_disk_while_others_have_data() {
         let config = Config::parse(7, "1@2").unwrap();
         let mut manager = Manager::new(0, vec![1, 2], 10);
-        manager.on_status(0, 1, status(7, 5));
-        manager.on_status(0, 2, status(7, 4));
+        manager.on_report(0, 1, status(7, 5), None);
+        manager.on_report(0, 2, status(7, 4), None);
         assert_eq!(manager.propose(0, &config), Some(Config::parse(8, "1@8").unwrap()));
-        manager.on_status(0, 1, Status { last: Version::ZERO, ..status(7, 0) });
+        manager.on_report(0, 1, Status { last: Version::ZERO, ..status(7, 0) }, None);
         assert_eq!(manager.propose(0, &config), None);
     }
 
@@ -585,8 +576,8 @@ mod tests {
     fn a_volume_starts_again_if_only_an_incomplete_copy_has_kept_its_first_records() {
         let config = Config::parse(2, "1@1 2@2?").unwrap();
         let mut manager = Manager::on_node(1, 0, vec![1, 2], 10);
-        manager.on_status(0, 1, Status { last: Version::ZERO, ..status(2, 0) });
-        manager.on_status(0, 2, status(2, 4));
+        manager.on_report(0, 1, Status { last: Version::ZERO, ..status(2, 0) }, None);
+        manager.on_report(0, 2, status(2, 4), None);
         assert_eq!(manager.propose(0, &config), Some(Config::parse(3, "1@3").unwrap()));
     }
 
@@ -594,8 +585,8 @@ mod tests {
     fn an_empty_copy_does_not_start_its_volume_while_a_node_outside_has_records() {
         let config = Config::parse(7, "1@1").unwrap();
         let mut manager = Manager::on_node(1, 0, vec![1, 2], 10);
-        manager.on_status(0, 1, Status { last: Version::ZERO, ..status(7, 0) });
-        manager.on_status(0, 2, status(7, 4));
+        manager.on_report(0, 1, Status { last: Version::ZERO, ..status(7, 0) }, None);
+        manager.on_report(0, 2, status(7, 4), None);
         assert_eq!(manager.propose(0, &config), None);
     }
 
@@ -607,7 +598,7 @@ mod tests {
             let confirmation = is_confirmed.then(|| Note::Confirmed(first.version).record(first.version, 2, 0));
             [first].iter().chain(&confirmation).for_each(|record| clients.on_record(record));
             let mut manager = Manager::on_node(1, 0, vec![1, 2], 10);
-            manager.on_status(0, 1, Status { last: Version::ZERO, ..status(7, 0) });
+            manager.on_report(0, 1, Status { last: Version::ZERO, ..status(7, 0) }, None);
             manager.on_report(0, 2, status(7, 4), Some(Lineage::of(&clients, status(7, 4).last, (2, 2), 8)));
             manager.propose(0, &config).is_some()
         });
@@ -632,15 +623,15 @@ mod tests {
         let mut manager = Manager::new(0, vec![1, 2], 10);
         let config = Config::parse(7, "1@2").unwrap();
         let complete = Standing::Complete { since: 2 };
-        manager.on_status(0, 1, Status { standing: complete, ..status(7, 5) });
-        manager.on_status(0, 2, Status { is_full: true, ..status(7, 0) });
+        manager.on_report(0, 1, Status { standing: complete, ..status(7, 5) }, None);
+        manager.on_report(0, 2, Status { is_full: true, ..status(7, 0) }, None);
         assert_eq!(manager.propose(0, &config), None);
-        manager.on_status(0, 2, status(7, 0));
+        manager.on_report(0, 2, status(7, 0), None);
         let copying = Config::parse(8, "1@2 2@8?").unwrap();
         assert_eq!(manager.propose(0, &config), Some(copying.clone()));
-        manager.on_status(0, 1, Status { standing: complete, ..status(8, 5) });
+        manager.on_report(0, 1, Status { standing: complete, ..status(8, 5) }, None);
         let standing = Standing::Copying { since: 8, kept: Version::ZERO, next: 1, newest: Version::ZERO };
-        manager.on_status(0, 2, Status { standing, is_full: true, ..status(8, 0) });
+        manager.on_report(0, 2, Status { standing, is_full: true, ..status(8, 0) }, None);
         assert_eq!(manager.propose(0, &copying), Some(Config::parse(9, "1@2").unwrap()));
     }
 
@@ -648,10 +639,10 @@ mod tests {
     fn a_volume_starts_only_from_disks_that_are_there() {
         let config = Config::parse(7, "1@2 2@2").unwrap();
         let mut manager = Manager::new(0, vec![1, 2], 10);
-        manager.on_status(0, 1, status(7, 5));
-        manager.on_status(20, 2, status(7, 4));
+        manager.on_report(0, 1, status(7, 5), None);
+        manager.on_report(20, 2, status(7, 4), None);
         assert_eq!(manager.propose(20, &config), None);
-        manager.on_status(20, 1, status(7, 3));
+        manager.on_report(20, 1, status(7, 3), None);
         assert_eq!(manager.propose(20, &config), Some(Config::parse(8, "2@8").unwrap()));
     }
 
@@ -660,8 +651,8 @@ mod tests {
         let config = Config::parse(7, "1@2 2@2 3@2").unwrap();
         let mut manager = Manager::on_node(1, 0, vec![1, 2, 3], 12);
         let proposed = (0..100).find_map(|now| {
-            manager.on_status(now, 1, status(7, 4));
-            manager.on_status(now, 2, status(7, 5));
+            manager.on_report(now, 1, status(7, 4), None);
+            manager.on_report(now, 2, status(7, 5), None);
             Some((now, manager.propose(now, &config)?))
         });
         assert_eq!(proposed, Some((24, Config::parse(8, "2@8").unwrap())));
@@ -673,7 +664,7 @@ mod tests {
         let starts = [1, 3].map(|me| {
             let mut manager = Manager::on_node(me, 0, vec![1, 2, 3], 12);
             (0..100).any(|now| {
-                manager.on_status(now, 1, Status { last: Version::ZERO, ..status(7, 0) });
+                manager.on_report(now, 1, Status { last: Version::ZERO, ..status(7, 0) }, None);
                 manager.propose(now, &config).is_some()
             })
         });
@@ -685,8 +676,8 @@ mod tests {
         let config = Config::parse(7, "1@2 2@2 3@2").unwrap();
         let mut manager = Manager::on_node(1, 0, vec![1, 2, 3], 12);
         let proposed = (0..100).find_map(|now| {
-            manager.on_status(now, 1, status(7, 4));
-            manager.on_status(now.min(18), 2, status(7, 5));
+            manager.on_report(now, 1, status(7, 4), None);
+            manager.on_report(now.min(18), 2, status(7, 5), None);
             manager.propose(now, &config)
         });
         assert_eq!(proposed, Some(Config::parse(8, "1@8").unwrap()));
@@ -697,9 +688,9 @@ mod tests {
         let config = Config::parse(7, "1@2").unwrap().without_disk(1).unwrap();
         assert_eq!(config, Config::parse(8, "1@2?").unwrap());
         let mut manager = Manager::on_node(1, 0, vec![1, 2], 12);
-        manager.on_status(0, 1, Status { last: Version::ZERO, ..status(8, 0) });
+        manager.on_report(0, 1, Status { last: Version::ZERO, ..status(8, 0) }, None);
         assert_eq!(manager.propose(0, &config), None);
-        manager.on_status(0, 1, status(8, 5));
+        manager.on_report(0, 1, status(8, 5), None);
         assert_eq!(manager.propose(0, &config), Some(Config::parse(9, "1@9").unwrap()));
     }
 }

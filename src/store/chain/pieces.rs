@@ -32,18 +32,8 @@ pub fn fetch<E>(
 
 /// The answer to that question. `differing` and `unwritten` are those of [`Storage`](super::storage::Storage), for the
 /// state that is copied.
+/// It has up to `window` blocks of data. Blocks of zeros take only a few bytes, and do not count.
 pub fn piece<E>(
-    snapshot: Option<Version>,
-    first: u64,
-    versions: Vec<Version>,
-    differing: impl Fn(u64, &[Version]) -> Result<Vec<Block>, E>,
-    unwritten: impl FnOnce(u64) -> Result<u64, E>,
-) -> Result<Message, E> {
-    piece_within(MIN_BLOCKS, snapshot, first, versions, differing, unwritten)
-}
-
-/// The same with up to `window` blocks of data. Blocks of zeros take only a few bytes, and do not count.
-pub fn piece_within<E>(
     window: usize,
     snapshot: Option<Version>,
     first: u64,

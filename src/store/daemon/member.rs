@@ -360,7 +360,7 @@ impl Member {
                         let view = snapshot.map_or(View::Newest, View::Snapshot);
                         let differing = |first, versions: &[_]| storage.differing(first, versions, view);
                         let unwritten = |first| storage.unwritten(first, view);
-                        pieces::piece_within(window, snapshot, first, versions, differing, unwritten)
+                        pieces::piece(window, snapshot, first, versions, differing, unwritten)
                     });
                 }
             }
@@ -450,7 +450,7 @@ impl Member {
         self.retain_suspects(now, &mut status.silent);
         let lineage = self.manager.needs_lineage(&chain, &status).then(|| self.node.lineage());
         self.learn_from_arbiter();
-        let status = self.manager.report_with(now, &chain, status, lineage.clone());
+        let status = self.manager.report(now, &chain, status, lineage.clone());
         let has_slot = self.shared.copy_slots().request(self.number, self.manager.copy_need(now, &chain));
         self.manager.set_copy_slot(has_slot);
         let is_known = self.reported.as_ref().is_some_and(|(old, at)| {

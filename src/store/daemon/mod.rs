@@ -51,6 +51,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
+use lockstep_arbiter::SharedValue;
 use lockstep_transport::Listener;
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, Semaphore, mpsc, watch};
@@ -60,7 +61,7 @@ use tokio::time::{sleep, timeout};
 use crate::blocks::error::StoreError;
 use crate::blocks::open::LOGS;
 use crate::blocks::store::{Options, Store};
-use crate::catalogue::{CatalogueError, Known, NodeRecord, Numbered, Register, VolumeRecord};
+use crate::catalogue::{CatalogueError, Known, NodeRecord, Numbered, VolumeRecord};
 use crate::chain::config::NodeId;
 use crate::chain::copy_slots::CopySlots;
 use crate::chain::lineage::Lineage;
@@ -104,7 +105,7 @@ pub struct Plan {
     /// The same for NBD.
     pub nbd: (TcpListener, String),
     /// The arbiter's register with the store's catalogue.
-    pub register: Arc<dyn Register>,
+    pub register: Arc<dyn SharedValue>,
 }
 
 /// Why a storage node has ended.
@@ -360,7 +361,7 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
     let mut tasks = JoinSet::new();
     tasks.spawn(known.clone().follow(CATALOGUE_PAUSE));
     tasks.spawn(proposing);
-    tasks.spawn(serve::serve_beside_nbd(plan.listener.0, shared.clone(), exports.subscribe()));
+    tasks.spawn(serve::serve(plan.listener.0, shared.clone(), exports.subscribe()));
     let asked = shared.clone();
     tasks.spawn(nbd::server::serve_after(plan.nbd.0, exports.subscribe(), move || asked.clone().catch_up()));
     tasks.spawn(shared.disk.clone().watch_progress());

@@ -49,17 +49,8 @@ struct FromNode {
     task: JoinHandle<()>,
 }
 
-/// Accepts connections until it is cancelled, for a node without NBD clients.
-pub async fn serve(listener: Listener, shared: Arc<Shared>) {
-    serve_beside_nbd(listener, shared, watch::Sender::default().subscribe()).await;
-}
-
 /// Accepts connections until it is cancelled.
-pub(super) async fn serve_beside_nbd(
-    listener: Listener,
-    shared: Arc<Shared>,
-    exports: watch::Receiver<Arc<Exports<Export>>>,
-) {
+pub(super) async fn serve(listener: Listener, shared: Arc<Shared>, exports: watch::Receiver<Arc<Exports<Export>>>) {
     // Each client of a volume holds a clone.
     let mut connected: BTreeMap<u64, Arc<()>> = BTreeMap::new();
     let mut acceptor = Acceptor::new("storage nodes and their clients");

@@ -1,12 +1,13 @@
 //! The logs of virtual machines in the store's catalogue: finds them, and chooses the nodes of new ones.
 
-use super::client::{ConfigurationRegister, LogAccess, RegisterError};
+use super::client::{ConfigurationRegister, LogAccess};
 use super::configuration::{Configuration, ConfigurationError, Member, Replicas};
 use super::writer::Settings;
 use super::{Addresses, NodeId};
 use crate::catalogue::{Catalogue, CatalogueError, Known};
 use crate::link;
 use crate::wire::DiskHealth;
+use lockstep_arbiter::SharedValueError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,12 +74,12 @@ struct Entry {
 }
 
 impl ConfigurationRegister for Entry {
-    fn read(&self) -> Result<Configuration, RegisterError> {
+    fn read(&self) -> Result<Configuration, SharedValueError> {
         self.known.renew_blocking()?;
         Ok(self.known.newest().catalogue.log(self.log)?.clone())
     }
 
-    fn set(&self, next: Configuration) -> Result<Configuration, RegisterError> {
+    fn set(&self, next: Configuration) -> Result<Configuration, SharedValueError> {
         Ok(self.known.change_blocking(|new| new.catalogue.change_log(self.log, &next))?)
     }
 }
@@ -87,11 +88,11 @@ impl ConfigurationRegister for Entry {
 struct KnownEntry(Entry);
 
 impl ConfigurationRegister for KnownEntry {
-    fn read(&self) -> Result<Configuration, RegisterError> {
+    fn read(&self) -> Result<Configuration, SharedValueError> {
         Ok(self.0.known.newest().catalogue.log(self.0.log)?.clone())
     }
 
-    fn set(&self, next: Configuration) -> Result<Configuration, RegisterError> {
+    fn set(&self, next: Configuration) -> Result<Configuration, SharedValueError> {
         self.0.set(next)
     }
 }

@@ -16,6 +16,7 @@ use crate::clock::boot_clock_ns;
 use crate::link::{NodeConnection, Outgoing};
 use crate::wire::Caller;
 use bytes::Bytes;
+use lockstep_arbiter::SharedValueError;
 use lockstep_transport::timer::{Pulse, Timer};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,8 +24,6 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until};
-
-pub use crate::catalogue::RegisterError;
 
 /// Pause before the arbiter is asked again, after an error.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -36,11 +35,11 @@ const REPLIES: usize = 64;
 /// The arbiter's register with the configuration of one log. Calls may block for seconds.
 pub trait ConfigurationRegister: Send + Sync + 'static {
     /// The configuration that the register holds.
-    fn read(&self) -> Result<Configuration, RegisterError>;
+    fn read(&self) -> Result<Configuration, SharedValueError>;
 
     /// Sets `next` durably, if the register holds the epoch before. Returns what it holds then. After an error, it may
     /// or may not be set.
-    fn set(&self, next: Configuration) -> Result<Configuration, RegisterError>;
+    fn set(&self, next: Configuration) -> Result<Configuration, SharedValueError>;
 }
 
 /// A log, and where its nodes and its configuration are.

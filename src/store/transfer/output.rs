@@ -72,13 +72,8 @@ impl Output {
         Output { writer: Writer { file, streamed: Some(0) }, names: None }
     }
 
-    /// Writes the image, and makes it stable.
-    pub async fn write(self, image: Image) -> Result<(), TransferError> {
-        self.write_with_checksum(image).await.map(drop)
-    }
-
-    /// The same, and returns the checksum for [`Image::expecting`].
-    pub async fn write_with_checksum(self, mut image: Image) -> Result<String, TransferError> {
+    /// Writes the image, and makes it stable. Returns the checksum for [`Image::expecting`].
+    pub async fn write(self, mut image: Image) -> Result<String, TransferError> {
         let (Output { mut writer, names }, mut checksum) = (self, Checksum::default());
         while let Some((at, data)) = image.next().await? {
             checksum.add(at, &data);

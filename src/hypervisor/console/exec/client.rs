@@ -120,17 +120,8 @@ pub struct Process {
 impl Process {
     /// Starts the process that these [fields](lockstep_abi::exec::field) describe, in the guest of these console ports.
     /// The client and the guest give each other up after `patience`.
+    /// With a `vm`, the process starts in no other VM.
     pub fn start<'a>(
-        hosts: watch::Receiver<Vec<String>>,
-        fields: impl IntoIterator<Item = (u8, &'a [u8])>,
-        wishes: watch::Receiver<Wishes>,
-        patience: Duration,
-    ) -> Result<Self, ExecError> {
-        Self::start_in(None, hosts, fields, wishes, patience)
-    }
-
-    /// The same. With a `vm`, the process starts in no other.
-    pub fn start_in<'a>(
         vm: Option<&str>,
         hosts: watch::Receiver<Vec<String>>,
         fields: impl IntoIterator<Item = (u8, &'a [u8])>,

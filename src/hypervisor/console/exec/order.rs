@@ -57,7 +57,7 @@ impl Order<'_> {
         let (argument, (_wish, wishes)) = (self.argument.to_string(), watch::channel(Wishes::default()));
         let mut fields = vec![(field::ORDER, self.verb.as_bytes()), (field::ARGUMENT, argument.as_bytes())];
         fields.extend((!self.container.is_empty()).then_some((field::CONTAINER, self.container.as_bytes())));
-        let Process { mut output, mut is_open, task, .. } = Process::start_in(vm, hosts, fields, wishes, HOST_TIMEOUT)?;
+        let Process { mut output, mut is_open, task, .. } = Process::start(vm, hosts, fields, wishes, HOST_TIMEOUT)?;
         let _abort = AbortOnDrop(task.abort_handle());
         if timeout(within, is_open.changed()).await.is_err() {
             return Err(OrderError::Silent);

@@ -271,13 +271,19 @@ impl DiskPort {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::open::Owner;
 
     #[test]
     fn no_change_of_a_stamp_undoes_another_one() {
         let directory = tempfile::tempdir().unwrap();
         let image = directory.path().join("disk.img");
         std::fs::File::create(&image).unwrap().set_len(4096).unwrap();
-        let port = DiskPort::open(&format!("{},mode=separate", image.display()).parse().unwrap()).unwrap();
+        let port = DiskPort::open(
+            &format!("{},mode=separate", image.display()).parse().unwrap(),
+            Owner::Alone("lockstep"),
+            &|_| false,
+        )
+        .unwrap();
         std::thread::scope(|scope| {
             for _ in 0..4 {
                 scope

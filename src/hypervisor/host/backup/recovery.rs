@@ -11,13 +11,13 @@ use lockstep_store::machine_log::snapshots::SnapshotRecord;
 use tempfile::NamedTempFile;
 
 use super::Driver;
-use crate::host::PairError;
+use crate::host::HostError;
 use crate::host::machine_log::{HostLog, MachineLogError, News};
 use crate::migration::snapshot;
 
 impl Driver<'_> {
     /// Handles news of the machine log.
-    pub(super) fn on_machine_log(&mut self, news: News) -> Result<(), PairError> {
+    pub(super) fn on_machine_log(&mut self, news: News) -> Result<(), HostError> {
         match news {
             News::Snapshot(file, SnapshotRecord { skip_bytes, .. }) => {
                 self.load_snapshot(&file)?;
@@ -37,7 +37,7 @@ impl Driver<'_> {
     }
 
     /// Makes the machine from a snapshot of its log.
-    fn load_snapshot(&mut self, file: &NamedTempFile) -> Result<(), PairError> {
+    fn load_snapshot(&mut self, file: &NamedTempFile) -> Result<(), HostError> {
         let mut reader = LogReader::open(file.path()).map_err(MachineLogError::File)?;
         self.host.adopt(reader.boot())?;
         self.host.backends.configure(reader.boot())?;
@@ -49,7 +49,7 @@ impl Driver<'_> {
     }
 
     /// The storage nodes had these entries, and this host did not.
-    fn on_recovered(&mut self, batch: machine_log::Batch) -> Result<(), PairError> {
+    fn on_recovered(&mut self, batch: machine_log::Batch) -> Result<(), HostError> {
         if !self.role.takeover.on_batch(batch.end(), batch.bytes == CUT) {
             return Ok(());
         }
@@ -62,7 +62,7 @@ impl Driver<'_> {
     }
 
     /// This host has the whole log, and writes it from now on.
-    fn on_log_ready(&mut self, log: MachineLog) -> Result<(), PairError> {
+    fn on_log_ready(&mut self, log: MachineLog) -> Result<(), HostError> {
         let entries = self.role.takeover.skipped_to().unwrap_or(self.role.stream.decoder().entries());
         let Some(machine_log) = &mut self.host.machine_log else { return Ok(()) };
         let next = machine_log.write(log);

@@ -9,7 +9,7 @@ use lockstep_replication::input::Input;
 use lockstep_replication::message::BackupFault;
 
 use super::Driver;
-use crate::host::PairError;
+use crate::host::HostError;
 use crate::host::guest::Guest;
 use crate::host::incoming::Incoming;
 
@@ -30,14 +30,14 @@ impl Driver<'_> {
         self.host.guest.as_ref().and_then(Guest::incoming).filter(|_| self.protocol.common().is_verified()).cloned()
     }
 
-    pub(super) fn on_replay_news(&mut self) -> Result<(), PairError> {
+    pub(super) fn on_replay_news(&mut self) -> Result<(), HostError> {
         self.report_executed()?;
         let Some(divergence) = self.verified_log().and_then(|log| log.take_divergence()) else { return Ok(()) };
         tracing::warn!("{divergence}. No later output has left, so this host can still take over");
         self.on_divergence(divergence)
     }
 
-    pub(super) fn on_divergence(&mut self, divergence: Box<Divergence>) -> Result<(), PairError> {
+    pub(super) fn on_divergence(&mut self, divergence: Box<Divergence>) -> Result<(), HostError> {
         let cause = self.host.guest.as_ref().and_then(|guest| possible_cause(&guest.boot));
         let cause = cause.map(|cause| format!(" (a possible cause: {cause})")).unwrap_or_default();
         let entry = divergence.entry;
@@ -65,7 +65,7 @@ impl Driver<'_> {
 
     /// The machine has gone live. Cuts the log if the machine does not continue it, and returns the number of the
     /// first new entry.
-    pub(super) fn continue_log(&mut self) -> Result<u64, PairError> {
+    pub(super) fn continue_log(&mut self) -> Result<u64, HostError> {
         self.on_replay_news()?;
         let entries = self.role.takeover.skipped_to().unwrap_or(self.role.stream.decoder().entries());
         let has_diverged = self.verified_log().is_some_and(|log| log.has_diverged());

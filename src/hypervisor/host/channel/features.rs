@@ -96,8 +96,9 @@ mod tests {
             let sent =
                 [Message::Hello(hello.clone().into()), heartbeat].map(|message| Envelope { generation: 0, message });
             sent.iter().for_each(|envelope| backup.send(envelope).unwrap());
+            let terms = Default::default();
             let mut primary = tokio::select! {
-                accepted = listener.accept() => accepted,
+                accepted = listener.accept(&terms) => accepted,
                 message = receive(&mut backup) => panic!("{message:?}"),
             };
             assert_eq!([receive(&mut primary).await, receive(&mut primary).await], sent);

@@ -30,7 +30,7 @@ use crate::host::outgoing::{Outgoing, Place};
 use crate::migration::VmHandle;
 use crate::migration::heap::release_free_memory;
 use crate::migration::precopy::{self, CopyError, Destination, Still};
-use crate::status::details::SnapshotStatus;
+use crate::status::SnapshotStatus;
 
 /// The guest is paused for the last pages when at most this many bytes are left.
 const FEW_BYTES: u64 = 1 << 20;

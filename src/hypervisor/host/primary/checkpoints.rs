@@ -39,7 +39,7 @@ impl Driver<'_> {
         };
         let sends_changes = self.host.peer_features.has(Feature::NEW_CHECKPOINTS);
         let (checkpoints, disk) = (Checkpoints { schedule, sends_changes, missing }, self.host.backends.disk.clone());
-        self.role.source = Some(Source::begin_with(transfer, vm, disk, settings, checkpoints, at_pause));
+        self.role.source = Some(Source::begin(transfer, vm, disk, settings, checkpoints, at_pause));
     }
 
     /// Makes the guest pause for a switch; with checkpoints, right after the next one.

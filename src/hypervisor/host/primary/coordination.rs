@@ -12,7 +12,7 @@ use lockstep_transport::features::Feature;
 
 use super::Driver;
 use crate::disk::queue::ReadBudget;
-use crate::host::PairError;
+use crate::host::HostError;
 use crate::host::machine_log::HostLog;
 use crate::host::machine_log::snapshots::{Schedule, SnapshotThread};
 use crate::host::state::HostState;
@@ -35,7 +35,7 @@ impl Driver<'_> {
     }
 
     /// Does all that need not wait any more.
-    pub(super) fn coordinate(&mut self) -> Result<(), PairError> {
+    pub(super) fn coordinate(&mut self) -> Result<(), HostError> {
         self.host.backends.disk.iter().for_each(|disk| disk.allow_early_writes(self.allows_early_writes()));
         loop {
             let seen = self.observe();
@@ -77,7 +77,7 @@ impl Driver<'_> {
         }
     }
 
-    fn apply(&mut self, effect: Effect) -> Result<(), PairError> {
+    fn apply(&mut self, effect: Effect) -> Result<(), HostError> {
         let recording = &self.role.recording;
         match effect {
             Effect::Feed(input) => self.feed(input)?,

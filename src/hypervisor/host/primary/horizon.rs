@@ -13,7 +13,7 @@ use lockstep_transport::timer::Timer;
 
 use super::Driver;
 use crate::host::guest::Recording;
-use crate::host::{HORIZON_EVERY, PairError};
+use crate::host::{HORIZON_EVERY, HostError};
 
 /// A guest that has computed for a while counts as starved when it has made no progress for so many horizons. A shorter
 /// wait for a processor is common, and a rest would add to the backup's lag.
@@ -83,7 +83,7 @@ impl Driver<'_> {
     }
 
     /// There may be entries.
-    pub(super) fn on_entries(&mut self) -> Result<(), PairError> {
+    pub(super) fn on_entries(&mut self) -> Result<(), HostError> {
         let was_quiet = self.has_follower() && self.role.horizon_timer.was_quiet();
         self.on_logged()?;
         // A guest that only answers now and then mostly waits again by now. A busy one would wake this thread more
@@ -97,7 +97,7 @@ impl Driver<'_> {
     }
 
     /// A heartbeat may be due. It takes the entries along that have not ended the rest.
-    pub(super) fn on_time_at_rest(&mut self) -> Result<(), PairError> {
+    pub(super) fn on_time_at_rest(&mut self) -> Result<(), HostError> {
         self.host.send_together(true);
         self.on_logged()?;
         self.on_time()?;
@@ -137,7 +137,7 @@ impl Driver<'_> {
     }
 
     /// The timer has fired.
-    pub(super) fn on_horizon(&mut self) -> Result<(), PairError> {
+    pub(super) fn on_horizon(&mut self) -> Result<(), HostError> {
         self.role.recording.events.remind_of_packets();
         self.read_acknowledgements_at_once();
         if self.role.recording.outgoing.gathers_on() {

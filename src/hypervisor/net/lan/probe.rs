@@ -80,12 +80,8 @@ impl Interface {
     }
 
     /// Fails if this host or another machine has this address.
-    pub fn check_free(&self, ip: Ipv4Addr) -> anyhow::Result<()> {
-        self.check_free_for(ip, None)
-    }
-
-    /// The same for a guest with this Ethernet address, which routers may remember from its last boot.
-    pub fn check_free_for(&self, ip: Ipv4Addr, guest: Option<[u8; 6]>) -> anyhow::Result<()> {
+    /// `guest` is the guest's Ethernet address, which routers may remember from its last boot.
+    pub fn check_free(&self, ip: Ipv4Addr, guest: Option<[u8; 6]>) -> anyhow::Result<()> {
         let is_own = nix::ifaddrs::getifaddrs()?.any(|entry| address_of(&entry).is_some_and(|(own, _)| own == ip));
         ensure!(!is_own, "the address {ip} is in use by this host");
         if let Some(mac) = self.ask(self.foreign_mac(), &[ip], guest)? {

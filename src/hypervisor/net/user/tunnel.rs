@@ -172,13 +172,8 @@ pub(super) async fn open(host: &str) -> Result<Opened, TunnelError> {
     Ok(Opened { vm, is_within_host, reader, writer })
 }
 
-/// Serves an entry until it leaves. It gets no relay.
-pub async fn serve(port: Arc<Port>, reader: Reader<impl AsyncRead + Unpin>, writer: impl AsyncWrite + Unpin) {
-    serve_for(None, port, reader, writer).await
-}
-
-/// The same with a relay to the other host of this VM, if the entry asks for one.
-pub(crate) async fn serve_for(
+/// Serves an entry until it leaves. With a `vm`, the entry may ask for a relay to that VM's other host.
+pub async fn serve(
     vm: Option<String>,
     port: Arc<Port>,
     mut reader: Reader<impl AsyncRead + Unpin>,

@@ -3,10 +3,11 @@
 use super::{Content, Part, Qualifier, Refusal, Series, SnapshotRecord, SnapshotRequest, TransferError, receive, send};
 use crate::link;
 use crate::machine_log::NodeId;
-use crate::machine_log::client::{LogAccess, RegisterError};
+use crate::machine_log::client::LogAccess;
 use crate::machine_log::configuration::{Configuration, Member};
 use crate::machine_log::room::Room;
 use crate::wire::{Caller, FrameError, read_extended};
+use lockstep_arbiter::SharedValueError;
 use lockstep_transport::Stream;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,7 +66,7 @@ impl Display for Faults {
 pub enum SnapshotError {
     /// The arbiter has no answer.
     #[error("the arbiter does not say which nodes keep the log")]
-    Arbiter(#[source] RegisterError),
+    Arbiter(#[source] SharedValueError),
     /// The file on this host cannot be used.
     #[error("cannot use {}", path.display())]
     File {

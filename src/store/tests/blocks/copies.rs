@@ -24,7 +24,7 @@ pub fn copy(from: &StoredVolume, to: &StoredVolume, is_released: bool) -> u64 {
         let unwritten = |first| from.unwritten(first, View::Newest);
         let piece = match is_released {
             true => differing(first, &versions).map(|blocks| Message::Piece { snapshot, first, count, blocks }),
-            false => pieces::piece_within(window, snapshot, first, versions, differing, unwritten),
+            false => pieces::piece(window, snapshot, first, versions, differing, unwritten),
         };
         let Ok(Message::Piece { count, blocks, .. }) = piece else { panic!("{piece:?}") };
         assert!(is_released || blocks.iter().filter(|block| block.data.is_some()).count() <= window);

@@ -8,8 +8,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use lockstep_arbiter::SharedValueError;
 use lockstep_kernels::random::Random;
-use lockstep_store::machine_log::client::{ConfigurationRegister, LogAccess, MachineLog, Progress, RegisterError};
+use lockstep_store::machine_log::client::{ConfigurationRegister, LogAccess, MachineLog, Progress};
 use lockstep_store::machine_log::configuration::{Configuration, Member, Replicas};
 use lockstep_store::machine_log::server::Logs;
 use lockstep_store::machine_log::writer::Settings;
@@ -98,11 +99,11 @@ impl Drop for Nodes {
 struct Register(Mutex<Configuration>);
 
 impl ConfigurationRegister for Register {
-    fn read(&self) -> Result<Configuration, RegisterError> {
+    fn read(&self) -> Result<Configuration, SharedValueError> {
         Ok(self.0.lock().unwrap().clone())
     }
 
-    fn set(&self, next: Configuration) -> Result<Configuration, RegisterError> {
+    fn set(&self, next: Configuration) -> Result<Configuration, SharedValueError> {
         let mut held = self.0.lock().unwrap();
         if next.epoch == held.epoch + 1 {
             *held = next;

@@ -10,13 +10,14 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
+use lockstep_arbiter::SharedValueError;
 use lockstep_store::catalogue::{Catalogue, Known};
 use lockstep_store::chain::storage::Version;
 use lockstep_store::link;
 use lockstep_store::machine_log::Batch;
 use lockstep_store::machine_log::archive::{Archive, ArchiveError};
 use lockstep_store::machine_log::catalogue::CreateError;
-use lockstep_store::machine_log::client::{ConfigurationRegister, LogAccess, LogState, MachineLog, RegisterError};
+use lockstep_store::machine_log::client::{ConfigurationRegister, LogAccess, LogState, MachineLog};
 use lockstep_store::machine_log::configuration::Configuration;
 use lockstep_store::machine_log::recovery::Floor;
 use lockstep_store::machine_log::repair::{RepairError, lost_nodes};
@@ -354,12 +355,12 @@ fn nobody_gets_a_damaged_copy_and_its_node_gets_a_new_one() {
 struct CountedRegister(Arc<dyn ConfigurationRegister>, AtomicUsize);
 
 impl ConfigurationRegister for CountedRegister {
-    fn read(&self) -> Result<Configuration, RegisterError> {
+    fn read(&self) -> Result<Configuration, SharedValueError> {
         self.1.fetch_add(1, SeqCst);
         self.0.read()
     }
 
-    fn set(&self, next: Configuration) -> Result<Configuration, RegisterError> {
+    fn set(&self, next: Configuration) -> Result<Configuration, SharedValueError> {
         self.0.set(next)
     }
 }

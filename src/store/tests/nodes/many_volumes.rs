@@ -3,7 +3,8 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lockstep_store::catalogue::{Catalogue, Known, Register, RegisterError};
+use lockstep_arbiter::{SharedValue, SharedValueError};
+use lockstep_store::catalogue::{Catalogue, Known};
 use lockstep_store::chain::copy_slots::MAX_SHORT_COPIES;
 use tokio::runtime::Runtime;
 
@@ -22,12 +23,12 @@ struct Counts {
 /// An arbiter whose changes take as long as a commit on a slow disk.
 struct Counting(Arc<Arbiter>, Mutex<Counts>);
 
-impl Register for Counting {
-    fn read(&self) -> Result<Option<(u64, Vec<u8>)>, RegisterError> {
+impl SharedValue for Counting {
+    fn read(&self) -> Result<Option<(u64, Vec<u8>)>, SharedValueError> {
         self.0.read()
     }
 
-    fn set(&self, number: u64, value: &[u8]) -> Result<bool, RegisterError> {
+    fn set(&self, number: u64, value: &[u8]) -> Result<bool, SharedValueError> {
         std::thread::sleep(Duration::from_millis(20));
         let (is_set, catalogue) = (self.0.set(number, value)?, serde_json::from_slice::<Catalogue>(value)?);
         let copies = |node| {

@@ -5,7 +5,8 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lockstep_store::catalogue::{Catalogue, Known, Register, RegisterError};
+use lockstep_arbiter::{SharedValue, SharedValueError};
+use lockstep_store::catalogue::{Catalogue, Known};
 use lockstep_store::chain::storage::Version;
 use lockstep_store::daemon::{DaemonError, Plan, run};
 use lockstep_transport::{Listener, Service};
@@ -24,16 +25,16 @@ impl Arbiter {
     }
 }
 
-impl Register for Arbiter {
-    fn sibling(&self, _: &str) -> Option<Arc<dyn Register>> {
+impl SharedValue for Arbiter {
+    fn sibling(&self, _: &str) -> Option<Arc<dyn SharedValue>> {
         Some(self.1.lock().unwrap().get_or_insert_default().clone())
     }
 
-    fn read(&self) -> Result<Option<(u64, Vec<u8>)>, RegisterError> {
+    fn read(&self) -> Result<Option<(u64, Vec<u8>)>, SharedValueError> {
         Ok(self.0.lock().unwrap().clone())
     }
 
-    fn set(&self, number: u64, value: &[u8]) -> Result<bool, RegisterError> {
+    fn set(&self, number: u64, value: &[u8]) -> Result<bool, SharedValueError> {
         let mut held = self.0.lock().unwrap();
         let is_next = held.as_ref().map_or(0, |(number, _)| *number) + 1 == number;
         if is_next {
@@ -52,11 +53,11 @@ pub struct Node {
 }
 
 impl Node {
-    pub fn start(&mut self, register: Arc<dyn Register>) {
+    pub fn start(&mut self, register: Arc<dyn SharedValue>) {
         self.start_at("127.0.0.1:0".into(), register);
     }
 
-    pub fn start_at(&mut self, address: String, register: Arc<dyn Register>) {
+    pub fn start_at(&mut self, address: String, register: Arc<dyn SharedValue>) {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let (id, data) = (self.id, self.data.path().to_path_buf());
         runtime.spawn(async move {
@@ -84,7 +85,12 @@ impl Node {
 }
 
 /// Runs a node at this address until it fails.
-pub async fn run_node(id: u32, data: PathBuf, address: &str, register: Arc<dyn Register>) -> Result<(), DaemonError> {
+pub async fn run_node(
+    id: u32,
+    data: PathBuf,
+    address: &str,
+    register: Arc<dyn SharedValue>,
+) -> Result<(), DaemonError> {
     let listen = async |address| {
         let listener = TcpListener::bind(address).await.unwrap();
         let address = listener.local_addr().unwrap().to_string();

@@ -135,7 +135,7 @@ fn change(route: &watch::Sender<Route>, action: impl FnOnce(&mut Route) -> io::R
 async fn local(port: Arc<Port>, route: &watch::Sender<Route>) -> Result<Infallible, TunnelError> {
     let (near, far) = tokio::io::duplex(LOCAL_BYTES);
     let [(reader, writer), (far_reader, far_writer)] = [near, far].map(tokio::io::split);
-    task::spawn(tunnel::serve(port, Reader::new(far_reader), far_writer));
+    task::spawn(tunnel::serve(None, port, Reader::new(far_reader), far_writer));
     exchange(THIS_HOST, None, Reader::new(reader), writer, route).await
 }
 

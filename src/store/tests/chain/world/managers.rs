@@ -110,10 +110,10 @@ impl World {
                     manager.set_starved(managing.detector.is_starved(now));
                 }
                 lineage = manager.needs_lineage(chain, &status).then(|| node.lineage());
-                let reported = manager.report_with(now, chain, status.clone(), lineage.clone());
+                let reported = manager.report(now, chain, status.clone(), lineage.clone());
                 status = match (manager.verdict(chain), self.bug) {
                     (Some(Verdict::Keep(_)), Bug::JoinsAnyChain) | (Some(Verdict::Discard), Bug::TrustsVersions) => {
-                        manager.report(now, chain, status)
+                        manager.report(now, chain, status, None)
                     }
                     (Some(Verdict::Discard), _) => return self.discard(id),
                     _ => reported,

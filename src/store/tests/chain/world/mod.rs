@@ -631,7 +631,7 @@ impl World {
                         count: asked,
                         blocks,
                     }),
-                    false => pieces::piece(snapshot, first, versions, differing, unwritten),
+                    false => pieces::piece(0, snapshot, first, versions, differing, unwritten),
                 };
                 let Ok(message) = message else { return };
                 if matches!(message, Message::Piece { count, .. } if count > asked) {
