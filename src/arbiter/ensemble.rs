@@ -2,10 +2,10 @@
 //! needed.
 //!
 //! Tasks on a thread of their own keep connections to all servers open. A request goes first to the server that
-//! answered last. After [`HEDGE`] it also goes to the next one, and so on; a server that fails is asked again after a
+//! answered last. After `HEDGE` it also goes to the next one, and so on; a server that fails is asked again after a
 //! pause. The first answer counts. So a request must be safe to repeat. An arbiter's requests are: a register that
 //! already holds the claim counts as won. If a server dies together with the primary, this costs no time where the
-//! server's kernel closes the connection, and [`HEDGE`] where it does not.
+//! server's kernel closes the connection, and `HEDGE` where it does not.
 //!
 //! ```text
 //!  the arbiter's thread             I/O thread (tokio)
@@ -42,7 +42,7 @@ pub const PATIENCE: Duration = Duration::from_millis(1800);
 pub const ELECTION: Duration = Duration::from_secs(5);
 
 /// Delay before the next server is asked as well.
-pub const HEDGE: Duration = Duration::from_millis(30);
+const HEDGE: Duration = Duration::from_millis(30);
 
 /// The same after a server on this host. Such a server does not die with another host, so if it is late, the ensemble is
 /// overloaded, and a copy of each request for each other server would triple the load.

@@ -146,7 +146,7 @@ impl Report {
         self.causes.borrow().iter().map(Problem::to_string).collect()
     }
 
-    /// As [`suggestion`], but only for the first mistakes: each search compares with all names.
+    /// As `suggestion`, but only for the first mistakes: each search compares with all names.
     pub fn suggestion<'a>(&self, word: &str, names: impl IntoIterator<Item = &'a str>) -> String {
         self.suggestions.set(self.suggestions.get() + 1);
         if self.suggestions.get() > MAX_SUGGESTIONS { String::new() } else { suggestion(word, names) }

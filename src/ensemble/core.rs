@@ -59,7 +59,7 @@ pub struct Core<N> {
 impl<N> Core<N> {
     /// How long ago a majority last answered this member as the leader. During a change of the configuration, this is a
     /// majority of both. `None`: never.
-    pub fn majority_answered(&self) -> Option<Duration> {
+    pub(crate) fn majority_answered(&self) -> Option<Duration> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow();
         let answered = |member: &MemberId| match *member == self.me.member {
@@ -87,7 +87,7 @@ impl<N> Core<N> {
 
     /// Whether this member can serve clients: its disk works, and it leads with a majority or follows such a leader.
     /// Clients stay connected during a short election; the next leader carries out their requests.
-    pub fn can_serve(&self) -> bool {
+    pub(crate) fn can_serve(&self) -> bool {
         if self.sickness().is_some() {
             return false;
         }

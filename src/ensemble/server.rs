@@ -194,7 +194,7 @@ impl<N: Net> Member<N> {
         let settings = settings.checked()?;
         // The group ignores the proposals of an earlier start, and a count would go back with the disk.
         let numbers = (environment.number() | 1, (environment.wall_ms)().max(0) as u64);
-        let (log, me) = LogStore::open_on(storage.medium, storage.log, id, numbers, storage.threaded)?;
+        let (log, me) = LogStore::open(storage.medium, storage.log, id, numbers, storage.threaded)?;
         let (tree, applied, membership) = machine::restore(&storage.snapshots)?;
         log.note_committed(applied);
         let listen = async |address: &str, whom| {

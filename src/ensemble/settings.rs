@@ -78,7 +78,7 @@ impl Settings {
     }
 
     /// Time limit for a message with entries, before it is sent again.
-    pub fn append_time(&self) -> Duration {
+    pub(crate) fn append_time(&self) -> Duration {
         (self.heartbeat * 6).max(Duration::from_millis(250))
     }
 }

@@ -28,7 +28,7 @@ pub fn visible(text: &str) -> String {
 }
 
 /// Writes lines of the guest's kernel to standard error.
-pub fn print_guest_report(text: &str) {
+pub(crate) fn print_guest_report(text: &str) {
     // The terminal may be in raw mode while a user types into the guest. Then a line feed alone does not return to the
     // start of the line.
     let end = if io::stderr().is_terminal() { "\r\n" } else { "\n" };

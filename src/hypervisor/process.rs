@@ -177,16 +177,6 @@ pub async fn stop_on_signal(signals: Signals, control: Arc<HostControl>) {
     signals.stop_at_first(stop).await;
 }
 
-/// The same for a replica that an agent has started, but only Ctrl-C stops the machine. The other signals come from a
-/// host that shuts down. The process ends as if it were killed then, so that the VM continues elsewhere.
-pub async fn leave_on_signal(mut signals: Signals, control: Arc<HostControl>) {
-    let kind = signals.next().await;
-    if kind == SignalKind::interrupt() {
-        return control.request_stop();
-    }
-    leave(kind)
-}
-
 /// Ends a replica at a signal as if it were killed.
 pub fn leave(kind: SignalKind) -> ! {
     note!("this replica ends at signal {}, without stopping its VM", kind.as_raw_value());

@@ -9,7 +9,7 @@ use anyhow::{bail, ensure};
 use serde::{Deserialize, Serialize};
 
 /// The largest manifest or configuration, bytes.
-pub const LARGEST_DOCUMENT: u64 = 4 << 20;
+pub(crate) const LARGEST_DOCUMENT: u64 = 4 << 20;
 /// The most indexes on the way to an image, with its own manifest.
 pub(crate) const MOST_INDEXES: usize = 4;
 

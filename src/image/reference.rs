@@ -6,7 +6,7 @@ use std::str::FromStr;
 use super::oci::{Digest, printable};
 
 /// The registry of names that have none.
-pub const DOCKER_HUB: &str = "docker.io";
+pub(crate) const DOCKER_HUB: &str = "docker.io";
 /// The variable with the URL of a registry that replaces Docker Hub.
 pub const MIRROR_VARIABLE: &str = "LOCKSTEP_REGISTRY_MIRROR";
 /// Its value that forbids pulls from Docker Hub.

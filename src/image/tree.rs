@@ -163,7 +163,7 @@ impl Node {
 }
 
 /// The longest path that Linux opens, bytes. A longer one takes very long to follow.
-pub const MAX_PATH: usize = 4096;
+pub(crate) const MAX_PATH: usize = 4096;
 
 /// The longest name in a directory, bytes.
 pub const MAX_NAME: usize = 255;

@@ -134,7 +134,7 @@ impl Election {
     }
 
     /// For the generation after `generation`, whose holder has handed over and will share the next one.
-    pub fn after_with(generation: u64, shared_with: Option<u64>) -> (Self, Question) {
+    pub(crate) fn after_with(generation: u64, shared_with: Option<u64>) -> (Self, Question) {
         let (expected, generation) = (Some(generation), generation.saturating_add(1));
         Self::ask(Question::Claim { expected, generation, shared_with })
     }

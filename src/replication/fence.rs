@@ -53,7 +53,7 @@ impl Fence {
     }
 
     /// The peer has handed over and now sends only heartbeats. This replica continues in the generation `next`.
-    pub fn on_handed_over(&mut self, next: u64) {
+    pub(crate) fn on_handed_over(&mut self, next: u64) {
         if let Fence::Between { now, .. } = *self {
             *self = Fence::HandedOver { past: now, next };
         }

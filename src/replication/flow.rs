@@ -71,7 +71,7 @@ impl Flow {
     ///
     /// On a slow link it expires when the data in flight takes longer than a time-out to arrive. The vCPU then waits
     /// until there is less data in flight, because otherwise outputs might never leave.
-    pub fn set_lapsed(&mut self, lapsed: bool) {
+    pub(crate) fn set_lapsed(&mut self, lapsed: bool) {
         self.lapsed = lapsed;
     }
 
@@ -89,7 +89,7 @@ impl Flow {
     }
 
     /// Whether so much is in flight that the vCPU might soon have to wait for an acknowledgement.
-    pub fn is_filling(&self) -> bool {
+    pub(crate) fn is_filling(&self) -> bool {
         self.unacked.bytes() >= self.window_bytes / 4 || self.unexecuted.bytes() >= self.backlog_bytes / 4
     }
 
@@ -122,7 +122,8 @@ impl Flow {
     }
 
     /// Bytes of the log that are not acknowledged.
-    pub fn unacked_bytes(&self) -> u64 {
+    #[cfg(test)]
+    pub(crate) fn unacked_bytes(&self) -> u64 {
         self.unacked.bytes()
     }
 

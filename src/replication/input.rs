@@ -99,7 +99,7 @@ pub enum Input {
     Diverged {
         /// The entry at which it differs.
         entry: u64,
-        /// The first difference, for people; cut at [`MAX_TEXT`](crate::message::MAX_TEXT) bytes.
+        /// The first difference, for people; cut at `MAX_TEXT` bytes.
         text: Box<str>,
     },
     /// Backup: the answer to [`backup::Action::GoLive`]. The vCPU has replayed every received entry, and the machine

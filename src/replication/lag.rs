@@ -8,7 +8,7 @@
 
 /// The controller.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct LagControl {
+pub(crate) struct LagControl {
     limit_ns: u64,
     /// Slow-down in millionths, at most [`LagControl::MAX_PER_MILLE`] thousandths.
     level_ppm: i64,
@@ -86,7 +86,7 @@ const CATCH_UP_PER_MILLE: u64 = 100;
 /// scheduling delay) would stay behind. Its lag would grow up to the limit at which [`LagControl`] begins. Slowing the
 /// primary down a little for a moment avoids this. A backup that is slower all the time slows the primary down by as
 /// much, whatever this function says; it only decides how far behind that happens.
-pub fn catch_up_per_mille(lag_ns: u64) -> u16 {
+pub(crate) fn catch_up_per_mille(lag_ns: u64) -> u16 {
     let over = lag_ns.clamp(CLOSE_NS, BEHIND_NS) - CLOSE_NS;
     u16::try_from(over * CATCH_UP_PER_MILLE / (BEHIND_NS - CLOSE_NS)).expect("at most CATCH_UP_PER_MILLE")
 }

@@ -50,7 +50,7 @@ impl Lease {
     }
 
     /// Whether there was a lease that has expired.
-    pub fn has_lapsed(&self, now: u64) -> bool {
+    pub(crate) fn has_lapsed(&self, now: u64) -> bool {
         self.has_begun() && now >= self.until_ns
     }
 }

@@ -207,9 +207,9 @@ impl Method {
     /// A checkpoint as soon as an output waits, and seldom when none does.
     pub const ON_DEMAND: Method = Method::Checkpoint { every_ms: 0 };
     /// The usual time between two checkpoints, ms.
-    pub const EVERY_MS: u64 = 50;
+    pub(crate) const EVERY_MS: u64 = 50;
     /// The times that a user may choose, ms. A checkpoint itself takes a millisecond.
-    pub const ALLOWED_MS: RangeInclusive<u64> = 5..=1000;
+    const ALLOWED_MS: RangeInclusive<u64> = 5..=1000;
 }
 
 impl fmt::Display for Method {

@@ -114,7 +114,7 @@ impl ChannelState {
     }
 
     /// Something was received.
-    pub fn note_received(&mut self, now: u64) {
+    pub(crate) fn note_received(&mut self, now: u64) {
         if self.is_up() {
             self.received_at = now;
         }
@@ -132,7 +132,7 @@ impl ChannelState {
     }
 
     /// A heartbeat that is due soon is due at once, so that it needs no wake-up of its own.
-    pub fn hasten_heartbeat(&mut self, now: u64, heartbeat_ns: u64) {
+    pub(crate) fn hasten_heartbeat(&mut self, now: u64, heartbeat_ns: u64) {
         if self.next_heartbeat() <= now.saturating_add(heartbeat_ns / 6) {
             self.heartbeat_at = self.heartbeat_at.min(now.saturating_sub(self.slack_ns));
         }
@@ -148,7 +148,7 @@ impl ChannelState {
     }
 
     /// Whether a heartbeat is due; if so, the next one is due an interval from now.
-    pub fn heartbeat_due(&mut self, now: u64, heartbeat_ns: u64) -> bool {
+    pub(crate) fn heartbeat_due(&mut self, now: u64, heartbeat_ns: u64) -> bool {
         let due = self.phase == Phase::Greeted && now >= self.next_heartbeat();
         if due {
             self.heartbeat_at = now.saturating_add(heartbeat_ns);

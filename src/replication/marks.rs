@@ -26,7 +26,7 @@ impl Hello {
 
     /// Whether the sender, as a backup with checkpoints, takes the changes of pages, and can take over in a switch. One
     /// of release 0.3 does not. A primary has become the backup by such a switch.
-    pub fn knows_new_checkpoints(&self) -> bool {
+    pub(crate) fn knows_new_checkpoints(&self) -> bool {
         self.role == Role::Primary || self.method == Self::NEW_CHECKPOINTS
     }
 

@@ -32,7 +32,7 @@ pub const VERSION: u32 = 9;
 pub const ACCEPTED: std::ops::RangeInclusive<u32> = 9..=9;
 
 /// The maximum size of a divergence report, in bytes.
-pub const MAX_TEXT: usize = 4096;
+pub(crate) const MAX_TEXT: usize = 4096;
 
 /// The kinds of messages, each with a frame kind of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -188,7 +188,7 @@ pub enum Message {
     Diverged {
         /// The entry at which it differs.
         entry: u64,
-        /// The first difference, at most [`MAX_TEXT`] bytes.
+        /// The first difference, at most `MAX_TEXT` bytes.
         text: Box<str>,
     },
     /// Both ways: the end of an orderly session.
@@ -266,7 +266,7 @@ pub struct Hello {
     /// Time-out, ns. Both replicas use the primary's.
     pub timeout_ns: u64,
     /// How the backup gets the state of the guest. Both replicas use the primary's. That of a backup says
-    /// [what it knows](Self::knows_new_checkpoints).
+    /// what it knows.
     pub method: Method,
     /// What outputs wait for, if storage nodes keep the machine's log. Both replicas use the primary's.
     pub machine_log: Option<ReleaseOn>,
@@ -388,7 +388,7 @@ pub enum Goodbye {
 
 impl Kind {
     /// Whether a host may send this before it knows a generation.
-    pub fn needs_no_generation(self) -> bool {
+    pub(crate) fn needs_no_generation(self) -> bool {
         matches!(self, Kind::Hello | Kind::Refuse | Kind::Heartbeat | Kind::Goodbye)
     }
 }

@@ -287,7 +287,11 @@ impl Catalogue {
 
     /// Takes a node out of the chains of the volumes that it has lost. This begins a new epoch, so no change that rests
     /// on a report of the lost disk can follow. Returns the names of the volumes, with their new chains.
-    pub fn forget_copies(&mut self, node: NodeId, is_lost: impl Fn(&VolumeRecord) -> bool) -> Vec<(String, Config)> {
+    pub(crate) fn forget_copies(
+        &mut self,
+        node: NodeId,
+        is_lost: impl Fn(&VolumeRecord) -> bool,
+    ) -> Vec<(String, Config)> {
         let lost = self.volumes.iter_mut().filter(|(_, volume)| is_lost(volume));
         let changed = lost.filter_map(|(name, volume)| {
             volume.chain = volume.chain.without_disk(node)?;
@@ -374,7 +378,7 @@ impl Catalogue {
     }
 
     /// Changes the chain of a volume from `old` to `next`, and returns the chain that it has now.
-    pub fn change_chain(&mut self, number: u64, old: &Config, next: Config) -> Result<Config, CatalogueError> {
+    pub(crate) fn change_chain(&mut self, number: u64, old: &Config, next: Config) -> Result<Config, CatalogueError> {
         let volume = self.volume_of(number)?;
         if volume.chain == *old {
             (volume.size, volume.chain) = (volume.size.max(next.blocks * BLOCK_BYTES), next);
@@ -384,7 +388,7 @@ impl Catalogue {
 
     /// Lists the snapshots that the head of this chain has. If the volume has another chain now, its head lists them.
     /// Returns the chain that the volume has.
-    pub fn list_snapshots(
+    pub(crate) fn list_snapshots(
         &mut self,
         number: u64,
         chain: &Config,

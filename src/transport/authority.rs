@@ -12,7 +12,7 @@ use rcgen::{
 use crate::{Keys, Role};
 
 /// How long an authority's certificate is valid.
-pub const AUTHORITY_TIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+const AUTHORITY_TIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// Certificates are valid this long before they are made, because the clocks of hosts differ.
 const CLOCK_DIFFERENCE: Duration = Duration::from_secs(24 * 3600);
@@ -44,7 +44,7 @@ impl Authority {
     }
 
     /// The authority with this private key, in PEM.
-    pub fn from_key(pem: &str) -> Result<Self, IssueError> {
+    pub(crate) fn from_key(pem: &str) -> Result<Self, IssueError> {
         Ok(Self::with_key(KeyPair::from_pem(pem)?))
     }
 

@@ -86,7 +86,7 @@ static IS_UNREADABLE: AtomicBool = AtomicBool::new(false);
 static LOADED: Mutex<Option<(Version, Arc<Identity>)>> = Mutex::new(None);
 
 /// The identity that a connection with this address needs. `None`: it is plain text.
-pub fn identity_for(peer: SocketAddr) -> io::Result<Option<Arc<Identity>>> {
+pub(crate) fn identity_for(peer: SocketAddr) -> io::Result<Option<Arc<Identity>>> {
     if peer.ip().to_canonical().is_loopback() || settings().insecure_plaintext {
         return Ok(None);
     }

@@ -17,11 +17,11 @@ pub fn socket(connection: &mut TlsStream) -> &mut TcpStream {
 
 pub fn defer(_: &mut TlsStream, _: Deferral) {}
 
-pub fn peer_has(_: &TlsStream, _: Role) -> bool {
+pub(crate) fn peer_has(_: &TlsStream, _: Role) -> bool {
     false
 }
 
-pub fn is_time_to_report() -> bool {
+pub(crate) fn is_time_to_report() -> bool {
     false
 }
 
@@ -32,11 +32,11 @@ impl Identity {
         Err("it was built without TLS".into())
     }
 
-    pub fn may_use(&self, _: Service) -> bool {
+    pub(crate) fn may_use(&self, _: Service) -> bool {
         match self.0 {}
     }
 
-    pub fn with_newer_roster(&self) -> Option<Self> {
+    pub(crate) fn with_newer_roster(&self) -> Option<Self> {
         match self.0 {}
     }
 

@@ -26,7 +26,7 @@ pub const MAX_BYTES: usize = 512 << 10;
 /// The keys of a host. Those of an operator are in a home directory.
 pub const HOST_KEYS: &str = "/etc/lockstep/keys.pem";
 /// A member's keys begin with this, and its [ID](Member::id).
-pub const KEYS_HEADING: &str = "# lockstep cluster member ";
+pub(crate) const KEYS_HEADING: &str = "# lockstep cluster member ";
 /// The port at which an arbiter of such a cluster serves its clients.
 pub const ARBITER_PORT: u16 = 2181;
 

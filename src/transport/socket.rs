@@ -45,7 +45,7 @@ fn avoid_bbr(socket: &TcpStream) {
 }
 
 /// Sets an option that only tunes a connection, so the kernel may lack it.
-pub fn set_option(socket: &TcpStream, level: libc::c_int, name: libc::c_int, value: u32) {
+pub(crate) fn set_option(socket: &TcpStream, level: libc::c_int, name: libc::c_int, value: u32) {
     let length = size_of_val(&value) as libc::socklen_t;
     // SAFETY: the kernel reads `length` bytes, which `value` has.
     unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, (&raw const value).cast(), length) };

@@ -70,7 +70,7 @@ impl Share<'_> {
     }
 
     /// Waits until this connection must be closed. Cancelling the wait loses nothing.
-    pub async fn has_to_go(&self) {
+    pub(crate) async fn has_to_go(&self) {
         self.has_to_go.notified().await;
     }
 }

@@ -31,17 +31,17 @@ impl Default for Statistics {
 
 impl Statistics {
     /// Counts a received frame.
-    pub fn count_received(&self) {
+    pub(crate) fn count_received(&self) {
         self.received.fetch_add(1, Relaxed);
     }
 
     /// Counts a sent frame.
-    pub fn count_sent(&self) {
+    pub(crate) fn count_sent(&self) {
         self.sent.fetch_add(1, Relaxed);
     }
 
     /// Records the time from a change's arrival to its answer.
-    pub fn note_latency(&self, latency: Duration) {
+    pub(crate) fn note_latency(&self, latency: Duration) {
         let us = latency.as_micros() as u64;
         self.requests.fetch_add(1, Relaxed);
         self.latency_us.fetch_add(us, Relaxed);

@@ -202,9 +202,6 @@ impl std::fmt::Debug for Batch {
     }
 }
 
-/// Length of the header before a batch's groups.
-pub const BATCH_HEAD: usize = 9;
-
 /// Starts a batch. The caller appends the groups.
 pub fn begin_batch(time_ms: i64) -> BytesMut {
     let mut out = BytesMut::with_capacity(4096);

@@ -164,7 +164,7 @@ pub struct Identity {
 
 /// This member's log.
 #[derive(Clone)]
-pub struct LogStore {
+pub(crate) struct LogStore {
     db: Arc<Guarded>,
     known: Arc<Mutex<Known>>,
     start: u64,
@@ -172,12 +172,8 @@ pub struct LogStore {
 
 impl LogStore {
     /// Opens the log in `db`, which must belong to member `id`. A new database gets `incarnation`.
-    pub fn open(db: Database, id: u32, incarnation: u64, threaded: bool) -> Result<(Self, Identity), StoreError> {
-        Self::open_on(None, db, id, (incarnation, 1), threaded)
-    }
-
-    /// The same for a log that outlasts errors of its `medium`. The number of this start is at least `min_start`.
-    pub(crate) fn open_on(
+    /// The log outlasts errors of its `medium`. The number of this start is at least `min_start`.
+    pub(crate) fn open(
         medium: Option<Arc<dyn Medium>>,
         db: Database,
         id: u32,

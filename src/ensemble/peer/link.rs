@@ -272,7 +272,7 @@ impl<N: Net> Links<N> {
 
 impl<N> Links<N> {
     /// Records that a member has answered this one as the leader.
-    pub fn note_answer(&self, member: MemberId) {
+    pub(crate) fn note_answer(&self, member: MemberId) {
         self.answered.lock().unwrap_or_else(PoisonError::into_inner).insert(member, Instant::now());
         self.answer.notify_one();
     }

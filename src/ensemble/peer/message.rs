@@ -117,7 +117,7 @@ pub struct PreVote {
 
 /// The answer to a [`PreVote`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum PreVoteAnswer {
+pub(crate) enum PreVoteAnswer {
     /// The member would vote for the sender.
     For,
     /// The member would not vote for the sender.
@@ -127,7 +127,7 @@ pub enum PreVoteAnswer {
 }
 
 /// Appends an encoded request to append entries.
-pub fn write_append(request: &AppendEntriesRequest<Types>, out: &mut BytesMut) {
+pub(crate) fn write_append(request: &AppendEntriesRequest<Types>, out: &mut BytesMut) {
     let head = entry::to_bincode(&(request.vote, request.prev_log_id, request.leader_commit));
     out.put_u16(head.len() as u16);
     out.put_slice(&head);

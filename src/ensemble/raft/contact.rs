@@ -53,13 +53,13 @@ impl Contact {
     }
 
     /// Records that this member has voted. This gives the candidate time to win.
-    pub fn voted(&self) {
+    pub(crate) fn voted(&self) {
         let mut heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
         *heard = Heard { leader: None, at: Instant::now(), gone: None, led: heard.led };
     }
 
     /// Records a message from `member`, if that is the leader as far as this member knows.
-    pub fn note_if_leader(&self, member: MemberId) {
+    pub(crate) fn note_if_leader(&self, member: MemberId) {
         let mut heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
         if heard.leader == Some(member) {
             let now = Instant::now();

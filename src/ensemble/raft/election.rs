@@ -174,7 +174,7 @@ async fn would_win<N: Net>(core: &Arc<Core<N>>, voters: &[std::collections::BTre
 }
 
 /// Whether this member would vote for `candidate`.
-pub fn would_vote<N>(core: &Core<N>, candidate: Option<MemberId>, pre_vote: PreVote) -> PreVoteAnswer {
+pub(crate) fn would_vote<N>(core: &Core<N>, candidate: Option<MemberId>, pre_vote: PreVote) -> PreVoteAnswer {
     let heard = core.contact.heard();
     let silent = heard.gone.is_some() || heard.at.elapsed() >= core.settings.lease();
     let state = core.raft.server_metrics().borrow().state;

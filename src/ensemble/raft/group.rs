@@ -215,7 +215,7 @@ fn failed(error: impl std::fmt::Display) -> ChangeError {
 }
 
 /// Adds a member to the group, if this member leads.
-pub async fn add_member<N: Net>(core: &Core<N>, join: Join) -> Result<(), ChangeError> {
+pub(crate) async fn add_member<N: Net>(core: &Core<N>, join: Join) -> Result<(), ChangeError> {
     if let Some(other) = other_leader(core) {
         return Err(other);
     }
@@ -274,7 +274,7 @@ pub(crate) async fn remove_and_hold<N: Net>(core: &Core<N>, id: u32) -> Result<M
 }
 
 /// Detects that this member was removed from its group.
-pub async fn watch_removal<N>(core: &Core<N>) {
+pub(crate) async fn watch_removal<N>(core: &Core<N>) {
     let mut metrics = core.raft.server_metrics();
     let mut was_member = false;
     loop {
@@ -293,7 +293,7 @@ pub async fn watch_removal<N>(core: &Core<N>) {
 }
 
 /// Completes a change of the members that an earlier leader has begun.
-pub async fn finish_change<N: Net>(core: &Core<N>) {
+pub(crate) async fn finish_change<N: Net>(core: &Core<N>) {
     let Ok(_changing) = core.changing.try_lock() else { return };
     let wanted = {
         let metrics = core.raft.server_metrics();

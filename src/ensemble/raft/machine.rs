@@ -86,7 +86,7 @@ pub fn seal(meta: &Meta, state: &[u8]) -> Vec<u8> {
 }
 
 /// Decodes a snapshot file to its metadata and state.
-pub fn unseal(bytes: &Bytes) -> Result<(Meta, Bytes), SnapshotFileError> {
+fn unseal(bytes: &Bytes) -> Result<(Meta, Bytes), SnapshotFileError> {
     if !bytes.starts_with(MAGIC) {
         return Err(SnapshotFileError::Magic);
     }

@@ -38,4 +38,4 @@ pub type Vote = openraft::Vote<MemberId>;
 /// The members, and the log entry that defines them.
 pub type Membership = openraft::StoredMembership<MemberId, Address>;
 /// An error of the storage.
-pub type StorageError = openraft::StorageError<MemberId>;
+pub(crate) type StorageError = openraft::StorageError<MemberId>;

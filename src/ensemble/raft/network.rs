@@ -23,7 +23,7 @@ use crate::peer::message::{Hello, VERSION, write_append};
 type RpcError = RPCError<MemberId, Address, RaftError<MemberId>>;
 
 /// Creates a [`Peer`] for each other member.
-pub struct Factory<N> {
+pub(crate) struct Factory<N> {
     me: MemberId,
     links: Arc<Links<N>>,
 }

@@ -107,17 +107,17 @@ impl Mailbox {
     }
 
     /// Records that the client has sent something.
-    pub fn note_heard(&self) {
+    pub(crate) fn note_heard(&self) {
         self.heard.store(true, Relaxed);
     }
 
     /// Whether the client has sent something since the last call.
-    pub fn was_heard(&self) -> bool {
+    pub(crate) fn was_heard(&self) -> bool {
         self.heard.swap(false, Relaxed)
     }
 
     /// Adds an identity that the client has proved.
-    pub fn add_id(&self, id: Id) {
+    pub(crate) fn add_id(&self, id: Id) {
         let mut ids = self.ids.lock().unwrap_or_else(PoisonError::into_inner);
         if !ids.0.contains(&id) {
             ids.0.push(id);
@@ -131,7 +131,7 @@ impl Mailbox {
     }
 
     /// The client's identities, encoded for proposals.
-    pub fn encoded_ids(&self) -> Arc<[u8]> {
+    pub(crate) fn encoded_ids(&self) -> Arc<[u8]> {
         self.ids.lock().unwrap_or_else(PoisonError::into_inner).1.clone()
     }
 }

@@ -114,7 +114,7 @@ impl Replica {
     }
 
     /// Returns a number for a new connection.
-    pub fn number_connection(&self) -> Watcher {
+    pub(crate) fn number_connection(&self) -> Watcher {
         self.next_watcher.fetch_add(1, Relaxed)
     }
 
@@ -157,7 +157,7 @@ impl Replica {
     }
 
     /// Sessions whose clients have sent something since the last call.
-    pub fn heard_sessions(&self) -> BTreeSet<i64> {
+    pub(crate) fn heard_sessions(&self) -> BTreeSet<i64> {
         let mut connections = lock(&self.connections);
         let mut heard = std::mem::take(&mut connections.heard);
         heard.extend(
@@ -167,12 +167,12 @@ impl Replica {
     }
 
     /// Puts back sessions that could not be reported to the leader.
-    pub fn put_back_sessions(&self, heard: &[i64]) {
+    pub(crate) fn put_back_sessions(&self, heard: &[i64]) {
         lock(&self.connections).heard.extend(heard);
     }
 
     /// Closes all connections, so that the clients try other members.
-    pub fn close_all(&self, reason: CloseReason) {
+    pub(crate) fn close_all(&self, reason: CloseReason) {
         for mailbox in lock(&self.connections).open.values() {
             mailbox.send(Item::Close(reason));
         }

@@ -109,7 +109,7 @@ impl Pending {
     }
 
     /// The next group to send, if there is one.
-    pub fn next_group(&mut self) -> Option<Bytes> {
+    pub(crate) fn next_group(&mut self) -> Option<Bytes> {
         let mut proposals = BytesMut::new();
         let mut count = 0;
         for waiting in self.waiting.range(self.sent..) {

@@ -144,7 +144,7 @@ fn within(address: &str, wanted: &str) -> bool {
 }
 
 /// The identity for the credentials `user:password`.
-pub fn digest_of(credentials: &[u8]) -> Id {
+pub(crate) fn digest_of(credentials: &[u8]) -> Id {
     let user = credentials.split(|byte| *byte == b':').next().unwrap_or_default();
     let hash = base64::engine::general_purpose::STANDARD.encode(Sha1::digest(credentials));
     Id { scheme: "digest".into(), id: format!("{}:{hash}", String::from_utf8_lossy(user)) }
@@ -169,7 +169,7 @@ fn is_digest(id: &str) -> bool {
 }
 
 /// Converts an ACL from a request: removes duplicates, and replaces `auth` by the client's digests.
-pub fn fix_up(wanted: RawAcl<'_>, ids: Ids<'_>) -> Result<Acl, Code> {
+pub(crate) fn fix_up(wanted: RawAcl<'_>, ids: Ids<'_>) -> Result<Acl, Code> {
     if wanted.bytes() == OPEN_BYTES.as_slice() {
         return Ok(OPEN.clone());
     }
@@ -205,7 +205,7 @@ pub fn fix_up(wanted: RawAcl<'_>, ids: Ids<'_>) -> Result<Acl, Code> {
 }
 
 /// The ACL for clients that may not change it: without password hashes.
-pub fn redacted(acl: &[Entry]) -> Vec<Entry> {
+pub(crate) fn redacted(acl: &[Entry]) -> Vec<Entry> {
     let hide = |entry: &Entry| match (entry.id.scheme.as_str(), entry.id.id.split_once(':')) {
         ("digest", Some((user, _))) => {
             Entry { perms: entry.perms, id: Id { scheme: "digest".into(), id: format!("{user}:x") } }

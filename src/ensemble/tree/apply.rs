@@ -253,7 +253,13 @@ impl Tree {
     }
 
     /// Attaches a session to another connection, if the session still exists and the password is right.
-    pub fn attach_session(&mut self, zxid: i64, session: i64, password: &[u8], timeout_ms: u32) -> Result<(), Code> {
+    pub(crate) fn attach_session(
+        &mut self,
+        zxid: i64,
+        session: i64,
+        password: &[u8],
+        timeout_ms: u32,
+    ) -> Result<(), Code> {
         let session = self.sessions.get_mut(&session).ok_or(Code::SessionExpired)?;
         if session.password != password {
             return Err(Code::SessionExpired);
@@ -264,7 +270,7 @@ impl Tree {
     }
 
     /// Checks that a session exists, and that its connection is still the one that was attached at `attached`.
-    pub fn check_session(&self, session: i64, attached: i64) -> Result<(), Code> {
+    pub(crate) fn check_session(&self, session: i64, attached: i64) -> Result<(), Code> {
         match self.session(session) {
             None => Err(Code::SessionExpired),
             Some(session) if session.attached != attached => Err(Code::SessionMoved),
@@ -273,7 +279,7 @@ impl Tree {
     }
 
     /// Closes the session of `txn`, and deletes its ephemeral nodes.
-    pub fn close_session(&mut self, txn: &Txn<'_>, effects: &mut Vec<Effect>) {
+    pub(crate) fn close_session(&mut self, txn: &Txn<'_>, effects: &mut Vec<Effect>) {
         let Some(session) = self.sessions.remove(&txn.session) else { return };
         for path in &session.ephemerals {
             self.remove(path, txn.zxid, effects);
@@ -281,7 +287,7 @@ impl Tree {
     }
 
     /// Deletes a container, unless it has children again.
-    pub fn remove_container(&mut self, zxid: i64, path: &str, effects: &mut Vec<Effect>) {
+    pub(crate) fn remove_container(&mut self, zxid: i64, path: &str, effects: &mut Vec<Effect>) {
         if self.node(path).is_some_and(|node| node.is_spent()) {
             self.remove(path, zxid, effects);
         }

@@ -120,12 +120,12 @@ impl Tree {
     }
 
     /// The number of nodes, including the root and the ensemble's own nodes.
-    pub fn node_count(&self) -> usize {
+    pub(crate) fn node_count(&self) -> usize {
         self.nodes.len()
     }
 
     /// The number of ephemeral nodes.
-    pub fn ephemeral_count(&self) -> u64 {
+    pub(crate) fn ephemeral_count(&self) -> u64 {
         self.ephemerals
     }
 
@@ -145,12 +145,12 @@ impl Tree {
     }
 
     /// Containers that are to be deleted.
-    pub fn spent_containers(&self) -> impl Iterator<Item = &Arc<str>> {
+    pub(crate) fn spent_containers(&self) -> impl Iterator<Item = &Arc<str>> {
         self.containers.iter().filter(|path| self.node(path).is_some_and(|node| node.is_spent()))
     }
 
     /// The number of nodes below `path`.
-    pub fn count_below(&self, path: &str) -> usize {
+    pub(crate) fn count_below(&self, path: &str) -> usize {
         if path == "/" {
             return self.nodes.len() - 1;
         }

@@ -46,7 +46,7 @@ fn as_in_a_multi<'a>(operation: &Change<'a>) -> Change<'a> {
 
 impl Single {
     /// The operation's type in the answer to a multi.
-    pub fn multi_type(&self) -> i32 {
+    pub(crate) fn multi_type(&self) -> i32 {
         match self {
             Single::Created(_, None) => op::CREATE,
             Single::Created(_, Some(_)) => op::CREATE2,

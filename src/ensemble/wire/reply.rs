@@ -115,20 +115,20 @@ fn single(out: &mut BytesMut, single: &Single) {
 }
 
 /// Appends the header of an operation's result in a multi.
-pub fn multi_header(out: &mut BytesMut, kind: i32, done: bool, code: i32) {
+pub(crate) fn multi_header(out: &mut BytesMut, kind: i32, done: bool, code: i32) {
     out.int(kind);
     out.bool(done);
     out.int(code);
 }
 
 /// Appends the result of an operation that failed, or that was not carried out because another one failed.
-pub fn failed_operation(out: &mut BytesMut, code: i32) {
+pub(crate) fn failed_operation(out: &mut BytesMut, code: i32) {
     multi_header(out, op::ERROR, false, code);
     out.int(code);
 }
 
 /// Appends the end of a multi's results.
-pub fn multi_end(out: &mut BytesMut) {
+pub(crate) fn multi_end(out: &mut BytesMut) {
     multi_header(out, op::ERROR, true, -1);
 }
 

@@ -82,7 +82,7 @@ pub struct Mode {
 
 impl Mode {
     /// Decodes the flags of a request; `None` if they are invalid.
-    pub fn from_flags(flags: i32) -> Option<Self> {
+    pub(crate) fn from_flags(flags: i32) -> Option<Self> {
         let plain = Mode { ephemeral: false, sequential: false, container: false, ttl: false };
         Some(match flags {
             0 => plain,
@@ -108,7 +108,7 @@ pub struct Create<'a> {
     pub data: Option<&'a [u8]>,
     /// The node's ACL.
     pub acl: RawAcl<'a>,
-    /// The node's type; see [`Mode::from_flags`].
+    /// The node's type; see `Mode::from_flags`.
     pub flags: i32,
 }
 
@@ -387,7 +387,7 @@ fn read_watch_type<'a>(reader: &mut Reader<'a>) -> Result<(&'a str, WatchType), 
 }
 
 /// Decodes the change of type `kind` with the record `body`.
-pub fn read_change(kind: i32, body: &[u8]) -> Result<Change<'_>, JuteError> {
+pub(crate) fn read_change(kind: i32, body: &[u8]) -> Result<Change<'_>, JuteError> {
     let mut reader = Reader::new(body);
     match kind {
         op::CLOSE_SESSION => Ok(Change::CloseSession),

@@ -104,7 +104,7 @@ pub fn write_acl(acl: &[Entry], out: &mut impl Write) {
 }
 
 /// Appends an `Id`.
-pub fn write_id(id: &Id, out: &mut impl Write) {
+pub(crate) fn write_id(id: &Id, out: &mut impl Write) {
     out.string(&id.scheme);
     out.string(&id.id);
 }

@@ -29,7 +29,9 @@ pub struct Run {
     pub start: (u64, u64),
     /// When they were written, in nanoseconds since 1970.
     pub wall_ns: Option<u64>,
+    /// Standard output or standard error.
     pub stream: Stream,
+    /// The output itself.
     pub bytes: Vec<u8>,
 }
 

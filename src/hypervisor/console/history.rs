@@ -18,7 +18,7 @@ use std::ops::Range;
 
 /// The console output stream of one machine.
 #[derive(Debug)]
-pub struct Scrollback {
+pub(crate) struct Scrollback {
     /// The kept bytes; the first one has position `start`.
     ring: VecDeque<u8>,
     start: u64,
@@ -44,7 +44,7 @@ pub struct Held {
     made_ns: u64,
 }
 
-/// What [`Scrollback::read`] found.
+/// What `Scrollback::read` found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Read {
     /// This many bytes (more than 0) were appended to the buffer.
@@ -58,9 +58,6 @@ pub enum Read {
 }
 
 impl Scrollback {
-    /// How many bytes are kept by default: 4 MiB.
-    pub const DEFAULT_CAPACITY: usize = 4 << 20;
-
     /// An empty stream that keeps the newest `capacity` bytes (and all that is held, if that is more).
     pub fn new(capacity: usize) -> Self {
         let (held, withheld, delays) = Default::default();

@@ -262,7 +262,7 @@ impl InputTable {
     }
 
     /// A table with the values that [`log_view`](Self::log_view) returned.
-    pub fn from_log_view(sessions: &[(u64, u64, u64)], evicted_entry: Option<u64>) -> Self {
+    pub(crate) fn from_log_view(sessions: &[(u64, u64, u64)], evicted_entry: Option<u64>) -> Self {
         let logged = sessions.iter().map(|&(session, offset, entry)| (session, Logged { offset, entry }));
         let logged = logged.take(Self::SESSIONS_MAX).collect();
         InputTable { logged, evicted_entry, ..InputTable::default() }

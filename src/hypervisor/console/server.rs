@@ -43,7 +43,7 @@ pub const ATTACHED_MAX: usize = 64;
 /// The most tunnels of one host. Each VM that sends to this one has two.
 const TUNNELS_MAX: usize = 1024;
 /// A server that has nothing else to send sends a keep-alive at this interval.
-pub const KEEP_ALIVE: Duration = Duration::from_millis(50);
+pub(crate) const KEEP_ALIVE: Duration = Duration::from_millis(50);
 /// A client must send a whole message at least this often (keep-alives count).
 pub const CLIENT_SILENCE_MAX: Duration = Duration::from_secs(10);
 /// How long a shutdown waits for clients to read the remaining output.

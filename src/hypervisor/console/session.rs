@@ -62,7 +62,7 @@ pub enum SessionError {
 
 impl Session {
     /// Typed bytes are kept until they are safe. At this number, the keyboard is no longer read.
-    pub const TYPED_MAX: usize = 64 << 10;
+    const TYPED_MAX: usize = 64 << 10;
 
     /// A new session. `id` is a random number.
     pub fn new(id: u64, start: Start) -> Self {

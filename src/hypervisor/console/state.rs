@@ -9,7 +9,7 @@ use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 
 /// The most bytes of output that are transferred.
-pub const MAX_OUTPUT: usize = 256 << 10;
+pub(crate) const MAX_OUTPUT: usize = 256 << 10;
 
 /// The console's state at an execution point. It depends on the log alone, except for how much of the output is kept.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -48,7 +48,7 @@ impl ConsoleState {
     }
 
     /// Puts the output of the state `earlier` before that of this one, if nothing is missing in between.
-    pub fn continue_from(&mut self, mut earlier: ConsoleState) {
+    pub(crate) fn continue_from(&mut self, mut earlier: ConsoleState) {
         if earlier.end() != self.start {
             return;
         }

@@ -16,7 +16,7 @@ pub struct Times(VecDeque<(u64, u64)>);
 
 impl Times {
     /// The size of a mark in a file: two numbers, little-endian.
-    pub const MARK_BYTES: usize = 16;
+    pub(crate) const MARK_BYTES: usize = 16;
 
     pub(super) fn note(&mut self, position: u64, wall_ns: u64) {
         if self.0.back().is_none_or(|(_, last_ns)| last_ns.abs_diff(wall_ns) >= RESOLUTION_NS) {

@@ -19,7 +19,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 pub const PAYLOAD_MAX: usize = FrameKind::Output.max_payload();
 /// The most console bytes that are sent in one frame. It is small, so that a whole frame arrives over a slow link
 /// before the receiver's timeout.
-pub const DATA_MAX: usize = 8 << 10;
+pub(crate) const DATA_MAX: usize = 8 << 10;
 
 /// Marks an Output as standard error, an empty Input as the end of the input, an Attached as being from a guest
 /// that takes such an end, and a StatusRequest as the beginning or the end of a hold of disk writes.

@@ -17,21 +17,6 @@ pub const SWITCH_PATIENCE: Duration = Duration::from_secs(15);
 #[error("{0}")]
 pub struct NotAccepted(String);
 
-/// Exchanges the roles of a pair, and returns the answer.
-pub async fn exchange_roles(addresses: &[String]) -> anyhow::Result<String> {
-    Ports::at(addresses).exchange_roles().await
-}
-
-/// Gives the machine a command, and prints the answer.
-pub async fn tell(addresses: &[String], command: Command, patience: Duration) -> anyhow::Result<()> {
-    Ports::at(addresses).tell(command, patience).await
-}
-
-/// Asks the hosts in turn until one accepts the command. Returns that host's address, and its answer.
-pub async fn ask(addresses: &[String], command: Command, patience: Duration) -> anyhow::Result<(&str, String)> {
-    Ports::at(addresses).ask(command, patience).await
-}
-
 /// The console ports of a machine's hosts.
 #[derive(Clone, Copy, Debug)]
 pub struct Ports<'a> {
@@ -57,18 +42,18 @@ impl<'a> Ports<'a> {
         self.addresses.iter().map(move |address| Port { address, vm: self.vm })
     }
 
-    /// Like [`exchange_roles`].
+    /// Exchanges the roles of a pair, and returns the answer.
     pub async fn exchange_roles(self) -> anyhow::Result<String> {
         Ok(self.ask(Command::Switch, SWITCH_PATIENCE).await?.1)
     }
 
-    /// Like [`tell`].
+    /// Gives the machine a command, and prints the answer.
     pub async fn tell(self, command: Command, patience: Duration) -> anyhow::Result<()> {
         let (address, answer) = self.ask(command, patience).await?;
         Ok(crate::output::print(&format!("{address}: {answer}\n"))?)
     }
 
-    /// Like [`ask`].
+    /// Asks the hosts in turn until one accepts the command. Returns that host's address, and its answer.
     pub async fn ask(self, command: Command, patience: Duration) -> anyhow::Result<(&'a str, String)> {
         let mut refusals = Vec::new();
         for address in self.addresses {

@@ -211,7 +211,7 @@ impl Session {
     }
 
     /// The auxiliary vector of the program.
-    pub fn auxiliary(&self) -> &[u8] {
+    pub(crate) fn auxiliary(&self) -> &[u8] {
         &self.auxiliary
     }
 
@@ -259,11 +259,6 @@ impl Session {
     /// Goes back to the last breakpoint before this place.
     pub fn back(&mut self) -> anyhow::Result<Stop> {
         self.backward().map(Reason::stop)
-    }
-
-    /// Takes the last instruction back. At the end of the log, this is the last one that a program has begun.
-    pub fn step_back(&mut self) -> anyhow::Result<Stop> {
-        self.step_backward(Who::Any)
     }
 
     /// Replays the rest without breakpoints, and returns the result of the whole replay.

@@ -18,7 +18,7 @@ pub struct ToCopy {
 
 impl ToCopy {
     /// No blocks, for an image of `size` bytes.
-    pub fn none_of(size: u64) -> Self {
+    pub(crate) fn none_of(size: u64) -> Self {
         let blocks = size.div_ceil(BLOCK);
         ToCopy { bits: vec![0; blocks.div_ceil(64) as usize], size, left: 0, cursor: 0 }
     }

@@ -114,7 +114,7 @@ fn whole(size: usize, mut call: impl FnMut(usize) -> io::Result<usize>) -> io::R
 }
 
 /// A medium with faults.
-pub struct Faulty<M> {
+pub(crate) struct Faulty<M> {
     inner: M,
     spec: FaultSpec,
     /// Short calls process a multiple of this many bytes, as with a kernel.

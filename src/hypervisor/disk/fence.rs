@@ -74,7 +74,7 @@ pub trait Right: Send + Sync {
 
 /// The newer generation in which the VM of `metadata` has gone live since this host last looked, when the newest
 /// metadata had the number `seen`.
-pub fn passed_by(newest: Option<&(u64, ImageMetadata)>, metadata: &ImageMetadata, seen: u64) -> Option<u64> {
+pub(crate) fn passed_by(newest: Option<&(u64, ImageMetadata)>, metadata: &ImageMetadata, seen: u64) -> Option<u64> {
     let (number, newest) = newest?;
     let is_passed = *number > seen && newest.vm == metadata.vm && newest.generation > metadata.generation;
     is_passed.then_some(newest.generation)

@@ -16,7 +16,7 @@ use crate::status::space::VolumeInodes;
 use crate::status::{VolumeStatus, VolumeUsage};
 
 /// The largest block size that a medium may require, bytes.
-pub const MAX_ALIGN: u64 = 4096;
+pub(crate) const MAX_ALIGN: u64 = 4096;
 
 /// Why a request was not completed.
 #[derive(Debug)]
@@ -87,12 +87,12 @@ impl Image {
 
     /// From now on, a change is complete only when it is on stable storage. A guest that can outlive a cache below the
     /// image needs this: it would not know that writes were lost with the cache, and its next flush would succeed.
-    pub fn write_through(&self) {
+    pub(crate) fn write_through(&self) {
         self.flushes_changes.store(!self.medium.writes_through(), SeqCst);
     }
 
     /// See [`Medium::writes_through`].
-    pub fn medium_writes_through(&self) -> bool {
+    pub(crate) fn medium_writes_through(&self) -> bool {
         self.medium.writes_through()
     }
 
@@ -237,7 +237,7 @@ impl Image {
     }
 
     /// Reads if that needs no waiting.
-    pub fn try_read(&self, at: u64, length: usize) -> Option<Vec<u8>> {
+    pub(crate) fn try_read(&self, at: u64, length: usize) -> Option<Vec<u8>> {
         if self.align > 1 {
             return None;
         }
@@ -357,7 +357,7 @@ impl Image {
     }
 
     /// Makes the whole image read as zeros.
-    pub fn clear_all(&self) -> Result<(), ImageError> {
+    pub(crate) fn clear_all(&self) -> Result<(), ImageError> {
         let may = || Ok(());
         let mut buffer = Buffer::default();
         match self.clear(0, self.size, true, &mut buffer, &may) {

@@ -211,7 +211,7 @@ impl ImageMetadata {
 
     /// Reads the metadata file at `path`, or creates it from `self` if there is none. Two hosts that do this at once
     /// get the same metadata file.
-    pub fn read_or_create(self, path: &Path) -> Result<Self, MetadataError> {
+    pub(crate) fn read_or_create(self, path: &Path) -> Result<Self, MetadataError> {
         loop {
             if let Some(metadata) = Self::read(path)? {
                 return Ok(metadata);

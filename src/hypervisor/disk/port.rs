@@ -106,7 +106,10 @@ impl DiskPort {
 
     /// Runs `work` on one of the disk's threads, and waits for it. The vCPU thread needs this to change files, because
     /// it may not open them for writing.
-    pub fn on_own_thread<T: Send + 'static>(self: &Arc<Self>, work: impl FnOnce(&Self) -> T + Send + 'static) -> T {
+    pub(crate) fn on_own_thread<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> T {
         let (sender, result) = mpsc::sync_channel(1);
         let disk = self.clone();
         self.shared.run_soon(Box::new(move || {
@@ -197,12 +200,12 @@ impl DiskPort {
     }
 
     /// Whether a new backup gets this image's contents together with the guest's state.
-    pub fn takes_a_copy(&self) -> bool {
+    pub(crate) fn takes_a_copy(&self) -> bool {
         self.mode == Mode::Separate && !self.read_only
     }
 
     /// See [`Image::write_through`](super::image::Image::write_through).
-    pub fn write_through(&self) {
+    pub(crate) fn write_through(&self) {
         self.shared.image.write_through();
     }
 

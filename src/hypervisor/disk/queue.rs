@@ -157,7 +157,7 @@ pub enum Comparison {
 
 /// The state of a read that the backup makes on its own image.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum OwnRead {
+pub(crate) enum OwnRead {
     /// Not finished yet.
     Pending,
     /// It waits for a request whose completion is not in the log. It would never end.
@@ -312,12 +312,12 @@ impl Queue {
     }
 
     /// The machine was restored from a state. Requests with ids lower than the next one may have been in flight.
-    pub fn set_restored(&mut self) {
+    pub(crate) fn set_restored(&mut self) {
         self.unknown_below = u64::MAX;
     }
 
     /// The next requests in the log have ids from `id` on.
-    pub fn ids_from(&mut self, id: u64) {
+    pub(crate) fn ids_from(&mut self, id: u64) {
         if self.unknown_below == u64::MAX {
             self.unknown_below = id;
         }
@@ -460,7 +460,7 @@ impl Queue {
     }
 
     /// Shared: sets whether this host's metadata file is the newest. The caller resets it when the host goes live.
-    pub fn set_owns_image(&mut self, owns_image: bool) {
+    pub(crate) fn set_owns_image(&mut self, owns_image: bool) {
         self.owns_image = owns_image;
     }
 
@@ -473,7 +473,7 @@ impl Queue {
     }
 
     /// Sets whether changes may not begin.
-    pub fn set_frozen(&mut self, frozen: bool) {
+    pub(crate) fn set_frozen(&mut self, frozen: bool) {
         self.frozen = frozen;
     }
 
@@ -487,7 +487,7 @@ impl Queue {
     }
 
     /// Whether there are completions for the guest.
-    pub fn has_done(&self) -> bool {
+    pub(crate) fn has_done(&self) -> bool {
         !self.done.is_empty() || self.next_early().is_some()
     }
 
@@ -503,7 +503,7 @@ impl Queue {
     }
 
     /// Changes that threads carry out now.
-    pub fn running_changes(&self) -> usize {
+    pub(crate) fn running_changes(&self) -> usize {
         self.running_changes
     }
 

@@ -104,7 +104,7 @@ impl DiskSpec {
     }
 
     /// The metadata file, if this host replaces it and creates others beside it.
-    pub fn written_metadata(&self) -> Option<PathBuf> {
+    pub(crate) fn written_metadata(&self) -> Option<PathBuf> {
         (!self.read_only && !matches!(self.remote, Some(Remote::Chain(_)))).then(|| self.metadata_path())
     }
 }

@@ -206,7 +206,7 @@ impl<R: Read> FileSource<R> {
     }
 
     /// Captures the machine's state at these places, and passes it to `receiver` while the machine stands still.
-    pub fn with_captures(
+    pub(crate) fn with_captures(
         mut self,
         when: When,
         receiver: impl FnMut(Moment, Captured) -> Result<(), Halt> + Send + 'static,
@@ -217,7 +217,7 @@ impl<R: Read> FileSource<R> {
     }
 
     /// Sets when the replay pauses.
-    pub fn set_pause(&mut self, pause: Pause) {
+    pub(crate) fn set_pause(&mut self, pause: Pause) {
         self.pause = pause;
     }
 

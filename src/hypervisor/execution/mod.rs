@@ -6,7 +6,7 @@ mod digest_times;
 pub mod file_log;
 pub mod recorder;
 pub mod replayer;
-pub mod role_switch;
+pub(crate) mod role_switch;
 pub mod schedule;
 
 use std::time::Duration;

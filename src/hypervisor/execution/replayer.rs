@@ -110,7 +110,7 @@ impl<S: Source> Replayer<S> {
     }
 
     /// Sets whether the machine is paused, for a machine that has run before.
-    pub fn starting_paused(mut self, paused: bool) -> Self {
+    pub(crate) fn starting_paused(mut self, paused: bool) -> Self {
         self.tally.paused = paused;
         self
     }
@@ -121,7 +121,7 @@ impl<S: Source> Replayer<S> {
     }
 
     /// Sets what was processed so far, because machine and source go on from another place.
-    pub fn set_tally(&mut self, tally: Tally) {
+    pub(crate) fn set_tally(&mut self, tally: Tally) {
         self.tally = tally;
     }
 

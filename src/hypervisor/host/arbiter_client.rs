@@ -36,7 +36,7 @@ impl Default for Times {
 }
 
 /// The channel thread's end of the arbiter client.
-pub struct ArbiterClient {
+pub(crate) struct ArbiterClient {
     questions: mpsc::Sender<(u64, Question, OwnPair)>,
     answers: async_mpsc::UnboundedReceiver<(u64, Answer)>,
     /// Number of the newest question, and when its answer counts as missing.

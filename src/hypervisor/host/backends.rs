@@ -57,7 +57,7 @@ impl HostBackends {
     }
 
     /// Lets input from the back ends wake the machine through `events`. `outgoing` is its log, if it can have a backup.
-    pub fn set_wakers(&self, events: &Arc<HostEvents>, outgoing: Option<&Arc<Outgoing>>) {
+    pub(crate) fn set_wakers(&self, events: &Arc<HostEvents>, outgoing: Option<&Arc<Outgoing>>) {
         let wake = events.clone();
         self.console.set_input_waker(Box::new(move || wake.input_waits()));
         if let Some(port) = &self.network {
@@ -91,7 +91,7 @@ impl HostBackends {
 
     /// Checks that the network fits the machine of `boot`, and sets the address of its card. A host that boots the
     /// machine itself needs no check of the disk, because its image does not have to match another copy.
-    pub fn configure_network(&self, boot: &Boot) -> Result<(), HostError> {
+    pub(crate) fn configure_network(&self, boot: &Boot) -> Result<(), HostError> {
         // Every host of a pair comes here with each machine that it is to run.
         self.console.set_boot(boot.boot_time_ns);
         self.console.configure(boot);

@@ -79,7 +79,7 @@ pub struct Connection {
 pub enum ChannelEvent {
     /// Bytes have arrived.
     Arrived,
-    /// [Much](Connection::is_congested) data was waiting to be sent, and now it is less.
+    /// Much data was waiting to be sent, and now it is less.
     Drained,
 }
 
@@ -199,7 +199,7 @@ impl Connection {
     }
 
     /// Whether the outbox is so full that messages that can wait should not be added.
-    pub fn is_congested(&self) -> bool {
+    pub(crate) fn is_congested(&self) -> bool {
         self.outbox.len() > CONGESTED_BYTES
     }
 
@@ -209,7 +209,7 @@ impl Connection {
     }
 
     /// Waits until data has been received, and reads it. Meanwhile sends what is in the outbox, and reports when the
-    /// outbox is no longer [too full](Self::is_congested).
+    /// outbox is no longer too full.
     pub async fn arrived(&mut self) -> Result<ChannelEvent, ChannelError> {
         poll_fn(|context| {
             let was_congested = self.is_congested();

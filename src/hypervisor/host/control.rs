@@ -409,7 +409,7 @@ impl HostControl {
     }
 
     /// Sets whether this host runs the machine and accepts requests for it.
-    pub fn set_live(&self, live: bool) {
+    pub(crate) fn set_live(&self, live: bool) {
         self.live.store(live, SeqCst);
         if !live {
             // Drop the handle, because it keeps the guest's memory allocated.
@@ -563,7 +563,7 @@ impl ControlHandler for HostControl {
 
 /// Measures the rates of the log, by kind of entry, over about a second.
 #[derive(Debug)]
-pub struct KindRates {
+pub(crate) struct KindRates {
     began: Instant,
     totals: Totals,
     per_second: Totals,

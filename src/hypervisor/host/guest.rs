@@ -67,7 +67,7 @@ pub enum Mode {
 /// The primary's last message about the guest's clock, and when it arrived. From these a new primary computes the time
 /// that has passed since the last clock value in the log.
 #[derive(Default)]
-pub struct PrimaryClock {
+pub(crate) struct PrimaryClock {
     guest_ns: AtomicU64,
     received_ns: AtomicU64,
 }
@@ -245,7 +245,7 @@ impl Guest {
     }
 
     /// Takes the circumstances of the guest's end.
-    pub fn take_circumstances(&self) -> Circumstances {
+    pub(crate) fn take_circumstances(&self) -> Circumstances {
         std::mem::take(&mut self.shared.circumstances.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -287,7 +287,7 @@ impl Guest {
     }
 
     /// The primary's report that the guest's clock shows `guest_ns` arrived at `received_ns`.
-    pub fn set_primary_clock(&self, guest_ns: u64, received_ns: u64) {
+    pub(crate) fn set_primary_clock(&self, guest_ns: u64, received_ns: u64) {
         self.shared.clock.set(guest_ns, received_ns);
     }
 
@@ -351,7 +351,7 @@ impl Guest {
 }
 
 /// Waits for the next report of the vCPU thread; forever without a running guest.
-pub async fn vcpu_report(guest: &mut Option<Guest>) -> VcpuReport {
+pub(crate) async fn vcpu_report(guest: &mut Option<Guest>) -> VcpuReport {
     match guest {
         Some(guest) if guest.ended.is_none() => guest.next_report().await,
         _ => std::future::pending().await,

@@ -163,7 +163,7 @@ impl Incoming {
     }
 
     /// Channel thread: no more entries follow up to and including `at`. This was sent at `sent_at`.
-    pub fn clear_up_to(&self, at: ExecutionPoint, sent_at: u64) {
+    pub(crate) fn clear_up_to(&self, at: ExecutionPoint, sent_at: u64) {
         let mut state = self.state();
         if state.horizon.is_none_or(|known| known < at) {
             state.horizon = Some(at);

@@ -46,7 +46,7 @@ pub enum Start {
 }
 
 /// The copy of the log.
-pub struct LogCopy {
+pub(crate) struct LogCopy {
     path: PathBuf,
     limit_bytes: u64,
     /// The file, while it has no name. The kernel deletes it when this process ends.

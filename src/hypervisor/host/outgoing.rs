@@ -249,24 +249,24 @@ impl Outgoing {
 
     /// Channel thread: sets whether the next entry wakes it, urgent or not, because it looks for entries only at its
     /// heartbeats. Those of a brief waking wait for that.
-    pub fn set_resting(&self, resting: bool) {
+    pub(crate) fn set_resting(&self, resting: bool) {
         self.state().resting = resting;
     }
 
     /// Channel thread: ends its rest, because the guest runs and entries will follow. They need not wake it.
-    pub fn end_rest(&self) {
+    pub(crate) fn end_rest(&self) {
         if std::mem::take(&mut self.state().resting) {
             self.rest_ends.notify_one();
         }
     }
 
     /// Channel thread: waits for [`end_rest`](Self::end_rest).
-    pub async fn rest_ends(&self) {
+    pub(crate) async fn rest_ends(&self) {
         self.rest_ends.notified().await;
     }
 
     /// Channel thread: whether it [rests](Self::set_resting), and no entry has woken it since.
-    pub fn is_resting(&self) -> bool {
+    pub(crate) fn is_resting(&self) -> bool {
         self.state().resting
     }
 
@@ -314,7 +314,7 @@ impl Outgoing {
     }
 
     /// Stalls the vCPU thread at its next entry, or lets it continue.
-    pub fn set_stalled(&self, stalled: bool) {
+    pub(crate) fn set_stalled(&self, stalled: bool) {
         self.state().stalled = stalled;
         self.room.notify_all();
     }
@@ -347,7 +347,7 @@ fn is_awaited(body: &Body) -> bool {
 }
 
 /// The vCPU thread's end of an [`Outgoing`].
-pub struct OutgoingLog(pub Arc<Outgoing>);
+pub(crate) struct OutgoingLog(pub Arc<Outgoing>);
 
 impl Log for OutgoingLog {
     const DIGESTS: bool = true;

@@ -127,7 +127,7 @@ impl Keeper {
     }
 
     /// Whether a host that keeps `other` has all that this one has, or is to have.
-    pub fn is_covered_by(&self, other: &StretchStatus) -> bool {
+    pub(crate) fn is_covered_by(&self, other: &StretchStatus) -> bool {
         other.length_ms / 1000 >= self.limits.seconds || self.status().is_none_or(|own| other.since_ns <= own.since_ns)
     }
 

@@ -24,7 +24,7 @@ pub const PAGE: usize = 4096;
 pub const MAX_RECORDS: usize = 512 << 10;
 
 /// Maximum size of one piece of a disk, in bytes.
-pub const MAX_PIECE: usize = 256 << 10;
+const MAX_PIECE: usize = 256 << 10;
 
 /// A chunk is sent when its records have this size, in bytes.
 const WORTH_SENDING: usize = 248 << 10;
@@ -163,7 +163,7 @@ impl Packer {
         is_shorter
     }
 
-    /// Adds a piece of a disk, at most [`MAX_PIECE`] bytes long. Empty `bytes`: zeros.
+    /// Adds a piece of a disk, at most `MAX_PIECE` bytes long. Empty `bytes`: zeros.
     pub fn piece(&mut self, at: u64, length: u32, bytes: &[u8]) {
         self.end_run();
         self.chunk.push(if bytes.is_empty() { ZERO_PIECE } else { PIECE });

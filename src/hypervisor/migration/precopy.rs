@@ -227,7 +227,7 @@ pub fn stop<T: Send + 'static>(
 }
 
 /// Copies the whole memory of a machine that stands still.
-pub fn copy_still(pages: &Pages, to: &mut impl Destination) -> Result<(), CopyError> {
+pub(crate) fn copy_still(pages: &Pages, to: &mut impl Destination) -> Result<(), CopyError> {
     let used = pages.dirty_log()?.take()?;
     let mut copier = Copier::to(to);
     copier.copy_pages(pages, &used, true)?;

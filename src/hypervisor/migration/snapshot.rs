@@ -108,7 +108,7 @@ pub fn write<W: Write>(out: W, boot: &Boot, pages: &Pages, state: &GuestState) -
 }
 
 /// Adds a snapshot of `vm` to `log` at this interval, until the machine has ended or the log is closed.
-pub fn take_every(every: Duration, vm: VmHandle, log: SharedLog) -> io::Result<()> {
+pub(crate) fn take_every(every: Duration, vm: VmHandle, log: SharedLog) -> io::Result<()> {
     thread::Builder::new().name("snapshots".into()).spawn(move || {
         set_ordinary_priority();
         for snapshot in 1.. {
@@ -141,7 +141,9 @@ pub fn restore<R: Read>(
 }
 
 /// The same for a machine that only replays the log: it behaves as the revision that recorded it.
-pub fn restore_for_replay<R: Read>(reader: &mut LogReader<R>) -> Result<(Machine, Option<GuestState>), RestoreError> {
+pub(crate) fn restore_for_replay<R: Read>(
+    reader: &mut LogReader<R>,
+) -> Result<(Machine, Option<GuestState>), RestoreError> {
     restore_as(reader.revision(), reader, Tracking::On)
 }
 

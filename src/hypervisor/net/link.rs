@@ -124,7 +124,7 @@ impl Link {
 
     /// Tells the TAP device which offloads the guest's driver accepts for received frames. Frames from a socket are
     /// always complete.
-    pub fn set_offloads(&self, offloads: Offloads) -> io::Result<()> {
+    pub(crate) fn set_offloads(&self, offloads: Offloads) -> io::Result<()> {
         match self {
             Link::Tap(tap, _) => tap.set_offloads(offloads),
             Link::Socket(_) => Ok(()),
@@ -168,7 +168,7 @@ impl Link {
     }
 
     /// Whether a packet has been sent in part, so that its rest must be sent next.
-    pub fn is_within_a_packet(&self) -> bool {
+    pub(crate) fn is_within_a_packet(&self) -> bool {
         match self {
             Link::Tap(..) => false,
             Link::Socket(socket) => socket.in_a_frame(),

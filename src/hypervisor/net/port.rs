@@ -386,7 +386,7 @@ impl Port {
     }
 
     /// Ends forwarding: the network has had time to learn the guest's new location.
-    pub fn end_forwarding(&self) {
+    pub(crate) fn end_forwarding(&self) {
         let mut state = self.state();
         if std::mem::take(&mut state.forwards) {
             state.received.clear();

@@ -162,7 +162,7 @@ impl Socket {
     }
 
     /// Whether a frame has been sent in part, so that its rest must be sent next.
-    pub fn in_a_frame(&self) -> bool {
+    pub(crate) fn in_a_frame(&self) -> bool {
         self.sent > 0
     }
 }

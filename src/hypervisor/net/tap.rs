@@ -148,7 +148,7 @@ impl Tap {
 
     /// Sets which offloads the guest accepts in the frames that it receives. Without them, the kernel delivers frames
     /// of at most the link's MTU, with complete checksums.
-    pub fn set_offloads(&self, offloads: Offloads) -> io::Result<()> {
+    pub(crate) fn set_offloads(&self, offloads: Offloads) -> io::Result<()> {
         let checksum = if offloads.guest_csum { libc::TUN_F_CSUM } else { 0 };
         let segments = if offloads.guest_tso4 { libc::TUN_F_TSO4 } else { 0 };
         // SAFETY: the file is an attached TAP device, and the argument is a number.

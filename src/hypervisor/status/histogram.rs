@@ -24,7 +24,7 @@ const BUCKETS: usize = (FINE as usize) * (48 - FINE_BITS as usize + 1);
 
 /// Counts values by size, in fixed memory.
 #[derive(Debug)]
-pub struct Histogram {
+pub(crate) struct Histogram {
     buckets: Box<[u64; BUCKETS]>,
     count: u64,
     max: u64,

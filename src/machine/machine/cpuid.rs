@@ -214,7 +214,7 @@ impl Description {
     }
 
     /// Whether the guest has XSAVE, and so XCR0.
-    pub fn has_xsave(&self) -> bool {
+    pub(crate) fn has_xsave(&self) -> bool {
         self.kept_state().0 != state::LEGACY
     }
 
@@ -317,7 +317,7 @@ pub(super) fn complete(supported: &mut CpuId, host_kind: u32, backend: Backend) 
 }
 
 /// The template as KVM needs it.
-pub fn to_kvm(guest: &[CpuidLeaf]) -> Option<CpuId> {
+pub(crate) fn to_kvm(guest: &[CpuidLeaf]) -> Option<CpuId> {
     let entries: Vec<kvm_cpuid_entry2> = guest
         .iter()
         .map(|l| kvm_cpuid_entry2 {

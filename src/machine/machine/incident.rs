@@ -45,7 +45,7 @@ impl Incident {
     }
 
     /// Whether a process dies.
-    pub fn is_crash(&self) -> bool {
+    pub(crate) fn is_crash(&self) -> bool {
         matches!(self.kind, Kind::Signal | Kind::OutOfMemory)
     }
 

@@ -15,18 +15,18 @@ use vm_memory::{GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestMemoryRe
 pub type Memory = GuestMemoryMmap<AtomicBitmap>;
 
 /// The size of guest memory is a multiple of this, in bytes.
-pub const GRANULE: u64 = 2 << 20;
+pub(crate) const GRANULE: u64 = 2 << 20;
 /// The most memory a guest can have.
 pub const MAX: u64 = 64 << 30;
 /// The most memory from address 0 on: it must end below the paravirtual page.
-pub const MAX_LOW: u64 = 3 << 30;
+pub(crate) const MAX_LOW: u64 = 3 << 30;
 /// The least memory a guest can have.
 pub const MIN: u64 = 8 << 20;
 
 /// Why there is no guest memory.
 #[derive(Debug, thiserror::Error)]
 pub enum MemoryError {
-    /// The size is out of range for this machine, or not a multiple of [`GRANULE`].
+    /// The size is out of range for this machine, or not a multiple of `GRANULE`.
     #[error("guest memory (--memory) must be 8 MiB to {} and a multiple of 2 MiB, not {} MiB", most(*.0), .0 >> 20)]
     Size(u64),
     /// The host cannot map it.

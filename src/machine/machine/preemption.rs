@@ -65,7 +65,7 @@ pub(super) enum Stop {
 /// The contents of a part are not what it says.
 #[derive(Debug, thiserror::Error)]
 #[error("the log has an invalid state for a preempted guest: {0}")]
-pub struct InvalidPart(pub(super) &'static str);
+pub(crate) struct InvalidPart(pub(super) &'static str);
 
 /// A part's contents.
 pub(super) struct Contents {

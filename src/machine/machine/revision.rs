@@ -46,7 +46,7 @@ impl Revision {
     }
 
     /// The first revision that wrote logs of this format version. `None`: no release did.
-    pub fn of_log_version(version: u16) -> Option<Revision> {
+    pub(crate) fn of_log_version(version: u16) -> Option<Revision> {
         match version {
             3 => Some(Revision::V3),
             4 => Some(Revision::V4),

@@ -184,13 +184,13 @@ impl Safepoints {
 
     /// vCPU thread, before the guest runs: the guest rings the doorbell at the first safepoint whose count is `limit`
     /// or more.
-    pub fn set_limit(&self, limit: u64) {
+    pub(crate) fn set_limit(&self, limit: u64) {
         self.store_limit(limit, Some(false));
     }
 
     /// vCPU thread, before the guest runs: the guest rings the doorbell at its next safepoint. Other threads cannot
     /// change that.
-    pub fn stop_at_next(&self) {
+    pub(crate) fn stop_at_next(&self) {
         self.store_limit(0, Some(true));
     }
 

@@ -114,7 +114,7 @@ pub enum Exit<'a> {
     },
     /// `hlt`.
     Halt,
-    /// The guest accepts interrupts now, as requested by [`Vcpu::request_window`].
+    /// The guest accepts interrupts now, as requested by `Vcpu::request_window`.
     InterruptWindow,
     /// A signal has interrupted the run. There may also have been none.
     Interrupted,
@@ -229,7 +229,7 @@ impl Vcpu {
     }
 
     /// Sets the registers so that the guest image starts at `entry`.
-    pub fn enter_at(&mut self, entry: u64) -> Result<(), KvmError> {
+    pub(crate) fn enter_at(&mut self, entry: u64) -> Result<(), KvmError> {
         let reset = self.processor.sregs()?;
         let (regs, sregs) = super::boot::registers(entry, reset);
         self.processor.set_sregs(&sregs)?;
@@ -272,7 +272,7 @@ impl Vcpu {
 
     /// Completes the access of the last exit without running the guest, so that the registers are valid. False: the
     /// instruction makes another access, which is the next exit.
-    pub fn complete_access(&mut self) -> Result<bool, KvmError> {
+    pub(crate) fn complete_access(&mut self) -> Result<bool, KvmError> {
         if self.exit_unreported {
             return Ok(false);
         }
@@ -281,22 +281,22 @@ impl Vcpu {
     }
 
     /// Whether the guest can take an interrupt now.
-    pub fn accepts_interrupt(&mut self) -> bool {
+    pub(crate) fn accepts_interrupt(&mut self) -> bool {
         self.processor.accepts_interrupt()
     }
 
     /// Whether the guest's interrupt flag is set.
-    pub fn interrupts_on(&mut self) -> bool {
+    pub(crate) fn interrupts_on(&mut self) -> bool {
         self.processor.interrupts_on()
     }
 
     /// Turns on or off the request for [`Exit::InterruptWindow`], which comes as soon as the guest accepts interrupts.
-    pub fn request_window(&mut self, wanted: bool) {
+    pub(crate) fn request_window(&mut self, wanted: bool) {
         self.processor.request_window(wanted);
     }
 
     /// Injects interrupt `vector`: the guest takes it before its next instruction. Call this only while
-    /// [`accepts_interrupt`](Self::accepts_interrupt).
+    /// `accepts_interrupt`.
     pub fn inject(&mut self, vector: u8) -> Result<(), KvmError> {
         self.processor.inject(vector)
     }
@@ -312,13 +312,8 @@ impl Vcpu {
         Ok(vcpu_state::registers(&self.processor.regs()?))
     }
 
-    /// Hash of segment, control, debug and model-specific registers, and of pending events.
-    pub fn system_hash(&self) -> Result<u64, KvmError> {
-        self.system_hash_as(self.description.revision)
-    }
-
-    /// The [hash](Self::system_hash) that this revision of the machine takes.
-    pub(super) fn system_hash_as(&self, revision: Revision) -> Result<u64, KvmError> {
+    /// Hash of segment, control, debug and model-specific registers, and of pending events, as `revision` takes it.
+    pub(super) fn system_hash(&self, revision: Revision) -> Result<u64, KvmError> {
         let mut hash = Xxh3Default::new();
         let (s, e) = match revision {
             Revision::V3 => (self.processor.sregs()?, self.processor.events()?),
@@ -373,7 +368,7 @@ impl Vcpu {
     ///
     /// It leaves out the last x87 instruction and operand pointers, which not all processors preserve, and the header,
     /// which says what the hardware has tracked.
-    pub fn fpu_hash(&self) -> Result<u64, KvmError> {
+    pub(crate) fn fpu_hash(&self) -> Result<u64, KvmError> {
         let xsave = self.xsave()?;
         let mut bytes: Vec<u8> = xsave.region.iter().flat_map(|word| word.to_le_bytes()).collect();
         if self.description.revision >= Revision::V6 {
@@ -416,7 +411,7 @@ impl Vcpu {
     }
 
     /// Sets `state` and discards the last exit. Complete its access first if its effects are needed.
-    pub fn set_state(&mut self, state: &VcpuState) -> Result<(), KvmError> {
+    pub(crate) fn set_state(&mut self, state: &VcpuState) -> Result<(), KvmError> {
         let mut xsave = state.kvm_xsave().ok_or(KvmError::State("the FPU's state has another size"))?;
         // A refusal could come at a takeover, and would lose the whole VM.
         if !self.layout.import(&mut xsave) {

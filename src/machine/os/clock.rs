@@ -44,7 +44,7 @@ pub fn wall_offset_ns(offset_ns: u64, clock_ns: u64, wall_ns: u64, elapsed_ns: u
 
 /// The guest's clock as a calculation: the caller passes the host's time.
 #[derive(Clone, Copy, Debug)]
-pub struct GuestClock {
+pub(crate) struct GuestClock {
     /// The last value, and the host time that belongs to it.
     last_ns: u64,
     last_host_ns: u64,

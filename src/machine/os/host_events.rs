@@ -148,7 +148,7 @@ pub struct HostEvents {
 
 impl HostEvents {
     /// Creates the events of the machine with these safepoints, and starts its timer thread. The guest's clock shows
-    /// `shown_ns` now, and should show `due_ns` (see [`GuestClock`]).
+    /// `shown_ns` now, and should show `due_ns` (see `GuestClock`).
     pub fn new(safepoints: Safepoints, shown_ns: u64, due_ns: u64) -> Arc<Self> {
         let events = Self::without_timer(safepoints, shown_ns, due_ns);
         events.start_timer();

@@ -177,7 +177,7 @@ pub fn check(guest: &[CpuidLeaf], host: &CpuId) -> Result<(), CpuMismatch> {
 }
 
 /// The leaves of processor number `cpu`. All of them are cores of one package, without threads.
-pub fn of_processor(template: &[CpuidLeaf], cpu: u8, cpus: u8) -> Vec<CpuidLeaf> {
+pub(crate) fn of_processor(template: &[CpuidLeaf], cpu: u8, cpus: u8) -> Vec<CpuidLeaf> {
     let (id, count) = (u32::from(cpu), u32::from(cpus));
     let (ids, id_bits) = (count.next_power_of_two(), count.next_power_of_two().ilog2());
     let mut leaves: Vec<CpuidLeaf> = template.iter().filter(|leaf| leaf.leaf != MACHINE).copied().collect();

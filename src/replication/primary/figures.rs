@@ -25,7 +25,8 @@ impl Primary {
     }
 
     /// Bytes of the log that are not acknowledged.
-    pub fn unacked_bytes(&self) -> u64 {
+    #[cfg(test)]
+    pub(crate) fn unacked_bytes(&self) -> u64 {
         self.flow.unacked_bytes()
     }
 

@@ -14,7 +14,7 @@ const MAX_EXTENTS: usize = 400;
 
 impl State {
     /// Counts the blocks of a hole and of data in turn, from block `first` on. It may stop before the volume's end.
-    pub fn allocation(&self, number: u64, first: u64, view: View) -> Result<Vec<u64>, StoreError> {
+    pub(crate) fn allocation(&self, number: u64, first: u64, view: View) -> Result<Vec<u64>, StoreError> {
         let volume = self.volume(number)?;
         let (end, uncommitted): (u64, Vec<Range<u64>>) = match view {
             View::Snapshot(version) => (volume.snapshot(version)?.blocks, Vec::new()),

@@ -109,7 +109,7 @@ impl Known {
     }
 
     /// The same, for a thread that may block.
-    pub fn renew_blocking(&self) -> Result<(), CatalogueError> {
+    pub(crate) fn renew_blocking(&self) -> Result<(), CatalogueError> {
         self.learn(read(&*self.register, self.newest().number)?);
         Ok(())
     }

@@ -112,7 +112,7 @@ impl Client {
     }
 
     /// Other nodes keep the volume now.
-    pub fn set_nodes(&mut self, nodes: &[NodeId]) {
+    pub(crate) fn set_nodes(&mut self, nodes: &[NodeId]) {
         nodes.clone_into(&mut self.nodes);
     }
 

@@ -35,12 +35,12 @@ impl Lease {
     }
 
     /// An earlier process of this node may have given promises until `started_at`.
-    pub fn promised_before(&mut self, started_at: u64) {
+    pub(crate) fn promised_before(&mut self, started_at: u64) {
         self.quiet_until = started_at + self.promise_ns();
     }
 
     /// A new epoch begins. The promises stay.
-    pub fn on_epoch(&mut self) {
+    pub(crate) fn on_epoch(&mut self) {
         self.answered.clear();
         for (node, end) in std::mem::take(&mut self.promised) {
             let earlier = self.earlier.entry(node).or_default();
@@ -49,7 +49,7 @@ impl Lease {
     }
 
     /// A node has spoken in the present epoch: its lease of an earlier one is over.
-    pub fn has_followed(&mut self, node: NodeId) {
+    pub(crate) fn has_followed(&mut self, node: NodeId) {
         self.earlier.remove(&node);
     }
 
@@ -59,7 +59,7 @@ impl Lease {
     }
 
     /// Another node has promised it, in answer to what this one sent at `sent_at`.
-    pub fn on_promise(&mut self, node: NodeId, sent_at: u64) {
+    pub(crate) fn on_promise(&mut self, node: NodeId, sent_at: u64) {
         let answered = self.answered.entry(node).or_default();
         *answered = sent_at.max(*answered);
     }
@@ -70,7 +70,7 @@ impl Lease {
     }
 
     /// When this node was last in touch with all others, ns; `None`: not in this epoch.
-    pub fn in_touch_at(&self, config: &Config, me: NodeId, now: u64) -> Option<u64> {
+    pub(crate) fn in_touch_at(&self, config: &Config, me: NodeId, now: u64) -> Option<u64> {
         config.others(me).try_fold(now, |oldest, node| Some(oldest.min(*self.answered.get(&node)?)))
     }
 

@@ -324,7 +324,7 @@ impl MachineLog {
     /// Appends `count` entries. Returns the number after that of the last one.
     ///
     /// # Panics
-    /// If there is no entry, or more than [`MAX_BATCH_BYTES`] bytes: no node would take them.
+    /// If there is no entry, or more than `MAX_BATCH_BYTES` bytes: no node would take them.
     pub fn append(&mut self, count: u32, bytes: Bytes) -> u64 {
         assert!(count > 0 && bytes.len() <= MAX_BATCH_BYTES, "{count} entries in {} bytes", bytes.len());
         let batch = Batch { first: self.next, count, bytes };

@@ -38,7 +38,7 @@ impl Generations {
     }
 
     /// Forgets the generations whose last entry is below `start`.
-    pub fn forget_below(&mut self, start: u64) {
+    pub(crate) fn forget_below(&mut self, start: u64) {
         let kept = self.spans.partition_point(|span| span.first <= start).saturating_sub(1);
         self.spans.drain(..kept);
     }
@@ -49,7 +49,7 @@ impl Generations {
     }
 
     /// How far two logs with these histories are equal, if both have the entries from `from` to `end`.
-    pub fn agrees_until(&self, other: &Generations, from: u64, end: u64) -> u64 {
+    pub(crate) fn agrees_until(&self, other: &Generations, from: u64, end: u64) -> u64 {
         let mut at = from;
         while at < end && self.generation_at(at).is_some() && self.generation_at(at) == other.generation_at(at) {
             let later = self.spans.iter().chain(&other.spans).map(|span| span.first).filter(|first| *first > at);

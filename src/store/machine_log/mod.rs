@@ -114,7 +114,7 @@ impl Batch {
 pub type Addresses = Arc<dyn Fn(NodeId) -> Option<String> + Send + Sync>;
 
 /// The most bytes of a batch: one frame of entries (`docs/reference/log-format.md`).
-pub const MAX_BATCH_BYTES: usize = (1 << 20) + 32;
+pub(crate) const MAX_BATCH_BYTES: usize = (1 << 20) + 32;
 
 /// A message has not much more than this many bytes of entries, unless a single batch is longer.
 pub const MESSAGE_BYTES: usize = 256 << 10;

@@ -83,7 +83,7 @@ impl Reader {
     }
 
     /// Whether no node had more when it was asked last.
-    pub fn is_up_to_date(&self) -> bool {
+    pub(crate) fn is_up_to_date(&self) -> bool {
         self.fruitless >= self.nodes.len()
     }
 

@@ -157,7 +157,7 @@ impl Recovery {
     }
 
     /// Whether all nodes have answered, and may all lack durable entries. The log can never be continued then.
-    pub fn is_hopeless(&self) -> bool {
+    pub(crate) fn is_hopeless(&self) -> bool {
         self.configuration.as_deref().is_some_and(|configuration| {
             configuration.members().all(|member| self.sealed.contains_key(&member.node))
                 && self.found(configuration).is_none()

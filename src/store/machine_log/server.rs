@@ -261,7 +261,7 @@ impl Logs {
     }
 
     /// Looks for damage in the snapshots again and again.
-    pub async fn scrub_snapshots(&self) {
+    pub(crate) async fn scrub_snapshots(&self) {
         self.snapshots.scrub().await;
     }
 

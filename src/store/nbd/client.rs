@@ -22,7 +22,7 @@ use super::protocol::{
 };
 
 /// How long the kernel tries to send data to a server's host that does not acknowledge it.
-pub const SENDING_TIME: Duration = Duration::from_secs(1);
+pub(crate) const SENDING_TIME: Duration = Duration::from_secs(1);
 /// How long a connection may be silent before the kernel asks whether the server's host is still there.
 const SILENCE: Duration = Duration::from_secs(5);
 /// How long to wait for data before checking whether the connection is being closed.
@@ -213,7 +213,7 @@ impl Client {
     }
 
     /// How long the server has owed the oldest reply. Zero: it owes none.
-    pub fn owes_for(&self) -> Duration {
+    pub(crate) fn owes_for(&self) -> Duration {
         lock(&self.replies).awaited.values().next().map_or(Duration::ZERO, |awaited| awaited.since.elapsed())
     }
 

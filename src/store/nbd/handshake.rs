@@ -139,7 +139,7 @@ impl Handshake {
 
     /// Answers an option of a client that must use TLS and has not begun it. The only error is
     /// [`ProtocolError::Plain`].
-    pub fn answer_plain<V>(&mut self, asked: u32, out: &mut Vec<u8>) -> Result<Next<V>, ProtocolError> {
+    pub(crate) fn answer_plain<V>(&mut self, asked: u32, out: &mut Vec<u8>) -> Result<Next<V>, ProtocolError> {
         let (kind, next) = match asked {
             option::EXPORT_NAME => return Err(ProtocolError::Plain),
             option::START_TLS => (answer::ACK, Next::Tls),

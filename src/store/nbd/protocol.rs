@@ -7,20 +7,20 @@ pub const PORT: u16 = 10809;
 /// The most bytes that one request may read or write.
 pub const MAX_REQUEST: u32 = 32 << 20;
 /// The most bytes of an option or of its reply. The protocol limits names to 4096.
-pub const MAX_OPTION: u32 = 16 << 10;
+pub(crate) const MAX_OPTION: u32 = 16 << 10;
 
 /// The first bytes of a server.
-pub const SERVER_MAGIC: u64 = u64::from_be_bytes(*b"NBDMAGIC");
+pub(crate) const SERVER_MAGIC: u64 = u64::from_be_bytes(*b"NBDMAGIC");
 /// Begins each option. In the server's greeting it says that the server knows options.
-pub const OPTION_MAGIC: u64 = u64::from_be_bytes(*b"IHAVEOPT");
+pub(crate) const OPTION_MAGIC: u64 = u64::from_be_bytes(*b"IHAVEOPT");
 /// Begins each reply to an option.
-pub const OPTION_REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
+const OPTION_REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
 /// Begins each request.
-pub const REQUEST_MAGIC: u32 = 0x2560_9513;
+const REQUEST_MAGIC: u32 = 0x2560_9513;
 /// Begins a simple reply.
-pub const SIMPLE_REPLY_MAGIC: u32 = 0x6744_6698;
+const SIMPLE_REPLY_MAGIC: u32 = 0x6744_6698;
 /// Begins a chunk of a structured reply.
-pub const CHUNK_MAGIC: u32 = 0x668e_33ef;
+const CHUNK_MAGIC: u32 = 0x668e_33ef;
 
 /// Handshake flags, of both sides.
 pub mod greeting {
@@ -218,7 +218,7 @@ impl<'a> Fields<'a> {
 pub struct OptionHeader {
     /// The option, of [`option`] or unknown.
     pub option: u32,
-    /// The bytes of data that follow, at most [`MAX_OPTION`].
+    /// The bytes of data that follow, at most `MAX_OPTION`.
     pub length: u32,
 }
 
@@ -245,7 +245,7 @@ impl OptionHeader {
 
 /// The header of a server's reply to an option.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OptionReply {
+pub(crate) struct OptionReply {
     /// The option that it answers.
     pub option: u32,
     /// The type, of [`answer`] or unknown.
@@ -323,12 +323,12 @@ impl Request {
 }
 
 /// A simple reply: the error code (0: none), after which the bytes of a read follow.
-pub fn simple_reply(cookie: u64, error: u32) -> [u8; 16] {
+fn simple_reply(cookie: u64, error: u32) -> [u8; 16] {
     joined([&SIMPLE_REPLY_MAGIC.to_be_bytes(), &error.to_be_bytes(), &cookie.to_be_bytes()])
 }
 
 /// The cookie and the error code of a simple reply.
-pub fn decode_simple_reply(bytes: &[u8; 16]) -> Result<(u64, u32), ProtocolError> {
+pub(crate) fn decode_simple_reply(bytes: &[u8; 16]) -> Result<(u64, u32), ProtocolError> {
     let mut fields = Fields(bytes);
     match (fields.u32(), fields.u32(), fields.u64()) {
         (Some(SIMPLE_REPLY_MAGIC), Some(error), Some(cookie)) => Ok((cookie, error)),
@@ -396,7 +396,7 @@ pub fn error_code(error: &io::Error) -> u32 {
 }
 
 /// The error that a server means by a code.
-pub fn error_of(code: u32) -> io::Error {
+pub(crate) fn error_of(code: u32) -> io::Error {
     let kind = CODES.iter().find(|(known, _)| *known == code).map_or(io::ErrorKind::Other, |(_, kind)| *kind);
     io::Error::new(kind, format!("the NBD server reports error {code}"))
 }

@@ -2,7 +2,7 @@
 //!
 //! A request that was sent and not answered has to be made again, and the server may still carry out the first attempt:
 //! after the second one, and after later changes of the same blocks. The protocol cannot exclude that. So no new
-//! connection is made before the server had [`SETTLING_TIME`] for what it has.
+//! connection is made before the server had `SETTLING_TIME` for what it has.
 
 #![allow(clippy::disallowed_methods, reason = "a server and its network take time")]
 
@@ -22,7 +22,7 @@ const CONNECTING_TIME: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(200);
 /// The time after which a server has most likely carried out or dropped the requests of a broken connection. The kernel
 /// sends a request for at most twice [`SENDING_TIME`]: the sender may have waited for another request.
-pub const SETTLING_TIME: Duration = Duration::from_secs(2 * SENDING_TIME.as_secs() + 1);
+const SETTLING_TIME: Duration = Duration::from_secs(2 * SENDING_TIME.as_secs() + 1);
 /// A server that owes a reply for longer than this is reported.
 const SLOW: Duration = Duration::from_secs(2);
 

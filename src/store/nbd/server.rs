@@ -38,7 +38,7 @@ pub async fn serve<V: Volume>(listener: TcpListener, exports: watch::Receiver<Ar
 }
 
 /// The same, and each new client waits for `update`, which brings the exports up to date.
-pub async fn serve_after<V: Volume, F: Future<Output = ()> + Send + 'static>(
+pub(crate) async fn serve_after<V: Volume, F: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
     exports: watch::Receiver<Arc<Exports<V>>>,
     update: impl Fn() -> F,

@@ -54,7 +54,7 @@ impl DiskPort {
 
     /// This host writes the machine log. The volumes note with each change how much of it is durable, so that no
     /// restore gives the guest older memory than its disk.
-    pub fn follow_log(&self, log: &MachineLog) {
+    pub(crate) fn follow_log(&self, log: &MachineLog) {
         self.shared.fences.iter().for_each(|fences| fences.follow_log(log.access().log, &log.progress()));
     }
 

@@ -53,7 +53,7 @@ impl Queue {
     }
 
     /// Whether the backup makes the reads of the last batch by itself.
-    pub fn batch_elsewhere(&self) -> bool {
+    pub(crate) fn batch_elsewhere(&self) -> bool {
         self.batch_elsewhere
     }
 
@@ -79,7 +79,7 @@ impl Queue {
 
     /// Changes may overwrite what was read, if nobody has to read it again. Call it when the gate has changed. Returns
     /// whether other requests may begin now.
-    pub fn confirm_reads(&mut self) -> bool {
+    pub(crate) fn confirm_reads(&mut self) -> bool {
         let executed = if self.gate.protection() == Protection::Unprotected { u64::MAX } else { self.executed };
         let confirmed = executed.min(self.gate.durable());
         let before = self.ready.len();
@@ -116,7 +116,7 @@ impl Queue {
     }
 
     /// The state of the read `id` that this host makes by itself. `None`: there is no such read.
-    pub fn own_read(&self, id: u64) -> Option<OwnRead> {
+    pub(crate) fn own_read(&self, id: u64) -> Option<OwnRead> {
         let item = self.items.get(self.numbers.get(&id)?).filter(|item| item.is_read())?;
         Some(match &item.state {
             State::Executed(outcome) => OwnRead::Done(outcome.clone()),
@@ -126,7 +126,7 @@ impl Queue {
     }
 
     /// Whether a request with this id may have been made before this host had the machine's state.
-    pub fn may_be_unknown(&self, id: u64) -> bool {
+    pub(crate) fn may_be_unknown(&self, id: u64) -> bool {
         id < self.unknown_below
     }
 }

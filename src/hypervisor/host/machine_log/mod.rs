@@ -334,7 +334,7 @@ impl HostLog {
     }
 
     /// Sends entries that nobody waits for after some time, even if no others follow.
-    pub fn send_if_due(&mut self) {
+    pub(crate) fn send_if_due(&mut self) {
         let pause = if self.unsent_bytes < IDLE_BYTES { IDLE_SEND_PAUSE } else { SEND_PAUSE };
         if self.unsent_bytes >= SEND_BYTES || self.unsent_bytes > 0 && self.sent_at.elapsed() >= pause {
             self.send();
@@ -355,7 +355,7 @@ impl HostLog {
 
     /// Waits until the entries below this number are durable, but not for longer than the nodes usually need. `false`:
     /// they are not. A host that does not write the log has nothing to wait for.
-    pub async fn until_durable(&mut self, entries: u64) -> bool {
+    pub(crate) async fn until_durable(&mut self, entries: u64) -> bool {
         self.send();
         let Some(progress) = &mut self.progress else { return true };
         let is_durable = |progress: &Progress| progress.durable.is_some_and(|durable| durable >= entries);

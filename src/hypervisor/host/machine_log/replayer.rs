@@ -18,27 +18,11 @@ use crate::execution::captures::When;
 use crate::execution::file_log::Watch;
 use crate::host::snapshot_maker::{self, Snapshot};
 
-/// Replays on this host's KVM.
-pub struct KvmReplayer;
-
-/// The same, but it first awaits a function that opens the machine's root image.
+/// Replays on this host. It first awaits a function that opens the machine's root image.
 pub struct WithImages(pub Box<dyn Fn(RootImageId) -> OpeningImage + Send + Sync>);
 
 /// The result of that function.
 pub type OpeningImage = Pin<Box<dyn Future<Output = anyhow::Result<()>> + Send>>;
-
-impl Replayer for KvmReplayer {
-    async fn replay(
-        &self,
-        access: &LogAccess,
-        newest: SnapshotRecord,
-        due: Due,
-        limit: Duration,
-        is_full: &Arc<AtomicBool>,
-    ) -> anyhow::Result<(u64, bool)> {
-        WithImages(Box::new(|_| Box::pin(async { Ok(()) }))).replay(access, newest, due, limit, is_full).await
-    }
-}
 
 impl Replayer for WithImages {
     async fn replay(

@@ -62,7 +62,7 @@ impl Schedule {
     }
 
     /// The first snapshot is due at once.
-    pub fn urgent(after: Duration) -> Self {
+    pub(crate) fn urgent(after: Duration) -> Self {
         Schedule { first: Duration::ZERO, after, is_urgent: true }
     }
 }

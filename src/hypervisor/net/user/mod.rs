@@ -63,7 +63,7 @@ pub const GUEST: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 2);
 /// The length of its network's prefix.
 pub const PREFIX: u8 = 30;
 /// Its router.
-pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
+pub(crate) const GATEWAY: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 /// These stand for the name servers of whichever host runs the guest.
 pub const NAME_SERVERS: [Ipv4Addr; 3] =
     [Ipv4Addr::new(198, 18, 1, 1), Ipv4Addr::new(198, 18, 1, 2), Ipv4Addr::new(198, 18, 1, 3)];

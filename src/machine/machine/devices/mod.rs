@@ -252,7 +252,7 @@ impl Devices {
     }
 
     /// Reads one byte from a port. A port without a device reads as all ones, as on a real bus.
-    pub fn read_port(&mut self, at: ExecutionPoint, port: u16, inputs: &mut impl Inputs) -> Result<u8, Halt> {
+    pub(crate) fn read_port(&mut self, at: ExecutionPoint, port: u16, inputs: &mut impl Inputs) -> Result<u8, Halt> {
         Ok(match decode(port) {
             Port::Pic { slave, offset } => self.pic.read(slave, offset),
             Port::Pit(offset) => {
@@ -269,7 +269,7 @@ impl Devices {
     }
 
     /// Writes one byte to a port. Without a device there, this has no effect.
-    pub fn write_port(
+    pub(crate) fn write_port(
         &mut self,
         at: ExecutionPoint,
         port: u16,
@@ -340,7 +340,7 @@ impl Devices {
     }
 
     /// Reads at `offset` from the first virtio slot. An empty slot reads as zeros, as on QEMU's `microvm`.
-    pub fn read_virtio(&mut self, offset: u64, data: &mut [u8]) {
+    pub(crate) fn read_virtio(&mut self, offset: u64, data: &mut [u8]) {
         data.fill(0);
         if let Some(device) = self.virtio_in(offset / MMIO_STRIDE) {
             device.read(offset % MMIO_STRIDE, data);
@@ -349,7 +349,7 @@ impl Devices {
 
     /// Writes at `offset` from the first virtio slot. True: the device there was notified and may have something to
     /// hand out.
-    pub fn write_virtio(&mut self, offset: u64, data: &[u8], memory: &Memory) -> bool {
+    pub(crate) fn write_virtio(&mut self, offset: u64, data: &[u8], memory: &Memory) -> bool {
         let device = self.virtio_in(offset / MMIO_STRIDE);
         let notified = device.is_some_and(|device| device.write(offset % MMIO_STRIDE, data, memory));
         self.carry_edges();
@@ -367,7 +367,7 @@ impl Devices {
     }
 
     /// Packets arrived.
-    pub fn receive_packets(&mut self, memory: &Memory, packets: &Packets) {
+    pub(crate) fn receive_packets(&mut self, memory: &Memory, packets: &Packets) {
         if let Some(nic) = &mut self.nic {
             nic.receive(memory, packets);
         }
@@ -375,7 +375,7 @@ impl Devices {
     }
 
     /// Takes the packets that the guest has queued; see [`Nic::transmit`](virtio::net::Nic::transmit).
-    pub fn transmit_packets(&mut self, memory: &Memory, packets: &mut Packets) {
+    pub(crate) fn transmit_packets(&mut self, memory: &Memory, packets: &mut Packets) {
         if let Some(nic) = &mut self.nic {
             nic.transmit(memory, packets);
         }

@@ -9,7 +9,7 @@ use bincode::{Decode, Encode};
 use lockstep_abi::PIT_HZ;
 
 /// The shortest period of the timer, in nanoseconds. A guest that programs more than 1,000 Hz gets 1,000 Hz.
-pub const MIN_PERIOD_NS: u64 = 1_000_000;
+const MIN_PERIOD_NS: u64 = 1_000_000;
 
 /// One counter of the chip.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -92,7 +92,7 @@ impl Pit {
         self.channels.iter().all(|channel| channel.access < 4 && channel.mode < 6)
     }
 
-    /// Period of channel 0 in nanoseconds, at least [`MIN_PERIOD_NS`]; 0 while no periodic mode (2, 3) is programmed.
+    /// Period of channel 0 in nanoseconds, at least `MIN_PERIOD_NS`; 0 while no periodic mode (2, 3) is programmed.
     pub fn period_ns(&self) -> u64 {
         let channel = &self.channels[0];
         if !channel.loaded || !matches!(channel.mode, 2 | 3) {
@@ -102,12 +102,12 @@ impl Pit {
     }
 
     /// Whether a read of port `offset` needs the clock.
-    pub fn read_needs_clock(&self, offset: u16) -> bool {
+    pub(crate) fn read_needs_clock(&self, offset: u16) -> bool {
         offset < 3 && self.channels[usize::from(offset)].latch.is_none()
     }
 
     /// Whether writing `value` to port `offset` needs the clock (it latches a count).
-    pub fn write_needs_clock(&self, offset: u16, value: u8) -> bool {
+    pub(crate) fn write_needs_clock(&self, offset: u16, value: u8) -> bool {
         offset == 3 && value >> 6 < 3 && value & 0x30 == 0
     }
 

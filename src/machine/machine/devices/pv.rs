@@ -58,7 +58,7 @@ impl Pv {
     }
 
     /// Whether the guest has a time record.
-    pub fn has_time_record(&self) -> bool {
+    pub(crate) fn has_time_record(&self) -> bool {
         self.time_record != 0
     }
 
@@ -68,13 +68,13 @@ impl Pv {
     }
 
     /// Sets how far the wall clock is ahead of the guest's clock from now on.
-    pub fn set_wall_offset(&mut self, wall_offset_ns: u64, memory: &Memory) {
+    pub(crate) fn set_wall_offset(&mut self, wall_offset_ns: u64, memory: &Memory) {
         self.wall_offset_ns = wall_offset_ns;
         self.record(time::WALL_OFFSET_NS, wall_offset_ns, memory);
     }
 
     /// Writes the guest's clock to the time record.
-    pub fn write_clock(&self, clock_ns: u64, memory: &Memory) {
+    pub(crate) fn write_clock(&self, clock_ns: u64, memory: &Memory) {
         self.record(time::CLOCK_NS, clock_ns, memory);
     }
 
@@ -136,12 +136,12 @@ impl Pv {
     }
 
     /// The new safepoint page, if this write sets one.
-    pub fn new_safepoint_page(&self, offset: u64, data: &[u8]) -> Option<u64> {
+    pub(crate) fn new_safepoint_page(&self, offset: u64, data: &[u8]) -> Option<u64> {
         (offset == pv::SAFEPOINT_PAGE).then(|| data.try_into().ok().map(u64::from_le_bytes)).flatten()
     }
 
     /// The text of a report, if this write points to one in guest memory.
-    pub fn report_text(&self, offset: u64, data: &[u8], memory: &Memory) -> Option<String> {
+    pub(crate) fn report_text(&self, offset: u64, data: &[u8], memory: &Memory) -> Option<String> {
         let address = (offset == pv::REPORT).then(|| data.try_into().ok().map(u64::from_le_bytes)).flatten()?;
         let at = |offset: u64| address.checked_add(offset).map(GuestAddress);
         let mut length = [0; 8];

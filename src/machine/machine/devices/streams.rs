@@ -18,7 +18,7 @@ const CHECKED: &str = "the streams were checked to lie in memory";
 
 /// The streams' place in guest memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Streams {
+pub(crate) struct Streams {
     /// Guest-physical address; 0: none.
     address: u64,
 }

@@ -123,7 +123,7 @@ impl Uart {
     }
 
     /// Whether to hand out the transmitted bytes now: after a whole line, or when a real FIFO would be full.
-    pub fn transmitted_enough(&self) -> bool {
+    pub(crate) fn transmitted_enough(&self) -> bool {
         let bytes = self.serial.writer();
         bytes.len() >= TRANSMIT_FIFO || bytes.last() == Some(&b'\n')
     }

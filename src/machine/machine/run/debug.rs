@@ -31,9 +31,6 @@ pub use goal::{Arrival, Goal, Milestone, Who};
 pub use inquiry::{Area, Registers, Task, Thread};
 pub use watch::{Values, pieces};
 
-/// The number of the thread that starts first.
-const FIRST_THREAD: u32 = 1;
-
 /// The processes in which a debugger stops.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scope {
@@ -195,22 +192,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Runs to the first instruction of the first program. Returns `None` there, or how the guest has ended before.
-    pub fn run_to_program<D: Inputs + Outputs>(&mut self, interface: &mut D) -> Result<Option<EndReason>, Halt> {
-        Ok(self.run_for(interface, &Goal::step(Who::Thread(FIRST_THREAD)))?.end)
-    }
-
-    /// Runs to the next of the instructions at these virtual addresses, in any program. Returns `None` there, or how
-    /// the guest has ended. If it stands at such an instruction, it stays there.
-    pub fn run_to<D: Inputs + Outputs>(&mut self, interface: &mut D, stops: &[u64]) -> Result<Option<EndReason>, Halt> {
-        if self.stands_at().is_some_and(|address| stops.contains(&address)) {
-            return Ok(None);
-        }
-        Ok(self.run_for(interface, &Goal { stops: stops.to_vec(), ..Goal::default() })?.end)
-    }
-
-    /// Executes one instruction of the running program, with everything that the kernel does for it. Returns like
-    /// [`run_to`](Self::run_to).
+    /// Executes one instruction of the running program, with everything that the kernel does for it. Returns how the
+    /// guest has ended, if it has.
     pub fn step<D: Inputs + Outputs>(&mut self, interface: &mut D) -> Result<Option<EndReason>, Halt> {
         let who = if self.stands_at().is_some() { Who::Thread(self.running_thread()) } else { Who::Any };
         Ok(self.run_for(interface, &Goal::step(who))?.end)

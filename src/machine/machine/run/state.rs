@@ -96,7 +96,7 @@ impl Machine {
         Ok(Digest {
             memory,
             registers: self.registers_for_digest()?,
-            system: self.vcpu.system_hash_as(self.revision)?,
+            system: self.vcpu.system_hash(self.revision)?,
             fpu: self.vcpu.fpu_hash()?,
             devices: self.devices.digest_as(self.revision),
             pages,

@@ -92,7 +92,7 @@ struct Begun {
 }
 
 /// Follows the system calls of all threads.
-pub struct Tracer {
+pub(crate) struct Tracer {
     names: CallNames,
     /// The calls that have not ended, by the number of their thread.
     begun: BTreeMap<u32, Begun>,

@@ -21,7 +21,7 @@ pub const PORT: u16 = 0xf6;
 /// The debug exception: a single instruction was executed.
 pub const DEBUG: u64 = 1;
 /// The general protection fault: a `hlt`.
-pub const PROTECTION: u64 = 13;
+pub(crate) const PROTECTION: u64 = 13;
 
 /// Where the processor finds this module's memory.
 const BASE: u64 = DEBUGGER_MEMORY.start;
@@ -88,18 +88,14 @@ fn exchange(address: usize, byte: u8) -> u8 {
 }
 
 impl Vcpu {
-    /// Makes the guest exit at [`PORT`] before the instructions at these virtual addresses, and after its next
-    /// instruction if `step`. Pages that the guest has not mapped yet are left out: call this again when it has.
-    pub fn set_traps(&mut self, stops: &[u64], step: bool) -> Result<(), KvmError> {
-        self.set_traps_for(stops, if step { Catch::Step } else { Catch::Breakpoints })
-    }
-
     /// Whether there is anything to [clear](Self::clear_traps).
     pub(in crate::machine) fn has_traps(&self) -> bool {
         self.traps.as_ref().is_some_and(|traps| traps.before.is_some())
     }
 
-    pub(in crate::machine) fn set_traps_for(&mut self, stops: &[u64], catch: Catch) -> Result<(), KvmError> {
+    /// Makes the guest exit at [`PORT`] before the instructions at these virtual addresses, and at what else is to be
+    /// caught. Pages that the guest has not mapped yet are left out: call this again when it has.
+    pub(in crate::machine) fn set_traps(&mut self, stops: &[u64], catch: Catch) -> Result<(), KvmError> {
         let mut traps = match self.traps.take() {
             Some(traps) => traps,
             None => self.new_traps()?,
@@ -120,7 +116,7 @@ impl Vcpu {
     }
 
     /// Puts everything back. Complete the last access first.
-    pub fn clear_traps(&mut self) -> Result<(), KvmError> {
+    pub(crate) fn clear_traps(&mut self) -> Result<(), KvmError> {
         let Some(traps) = &mut self.traps else { return Ok(()) };
         for (address, byte) in traps.replaced.drain(..) {
             let found = exchange(address, byte);
@@ -144,7 +140,7 @@ impl Vcpu {
 
     /// After an exit at [`PORT`]: returns the processor to the program, as it was at the exception, and clears the
     /// traps. Returns the exception's number.
-    pub fn take_trap(&mut self) -> Result<u64, KvmError> {
+    pub(crate) fn take_trap(&mut self) -> Result<u64, KvmError> {
         let number = self.instruction_pointer().wrapping_sub(BASE + CODE as u64) / DISTANCE;
         let traps = self.traps.as_ref().filter(|traps| traps.before.is_some() && number < EXCEPTIONS);
         let traps = traps.ok_or(KvmError::State("the guest uses the debugger's port"))?;
@@ -187,7 +183,7 @@ impl Vcpu {
         let (rsp, r8) = (at(INQUIRY_STACK - 8), at(ANSWER));
         let regs = kvm_regs { rip: entry, rflags: 0x202, rsp, rdi, rsi, rdx, rcx, r8, ..Default::default() };
         self.processor.set_regs(&regs)?;
-        self.set_traps_for(&[], Catch::Exceptions)?;
+        self.set_traps(&[], Catch::Exceptions)?;
         self.traps.iter().for_each(|traps| traps.write(INQUIRY_STACK - 8, &at(RETURN).to_le_bytes()));
         let mut signals = 0;
         loop {

@@ -65,7 +65,7 @@ impl Vm {
     }
 
     /// Turns the log of pages written by the guest on or off. Works while the guest runs, too.
-    pub fn log_written_pages(&self, log: bool) -> Result<(), KvmError> {
+    pub(crate) fn log_written_pages(&self, log: bool) -> Result<(), KvmError> {
         if let Host::Process(spaces) = &self.host {
             spaces.log_written_pages(log);
             return Ok(());
@@ -100,7 +100,7 @@ impl Vm {
 
     /// Makes KVM forget its translations to the root image. Call it after the host has erased the guest's page tables:
     /// shadow page tables follow only the guest's own writes, so they would still map pages that the guest has not.
-    pub fn forget_root_image_mappings(&self) -> Result<(), KvmError> {
+    pub(crate) fn forget_root_image_mappings(&self) -> Result<(), KvmError> {
         if let Host::Process(_) = self.host {
             return self.forget_translations();
         }
@@ -110,7 +110,7 @@ impl Vm {
 
     /// Makes KVM and the processor forget all translations. Call it after the host has written pages that may be page
     /// tables. KVM has no call for this, but does it whenever a memory slot is deleted.
-    pub fn forget_translations(&self) -> Result<(), KvmError> {
+    pub(crate) fn forget_translations(&self) -> Result<(), KvmError> {
         if let Host::Process(spaces) = &self.host {
             spaces.forget_translations();
             return Ok(());
@@ -126,9 +126,10 @@ impl Vm {
         Ok(())
     }
 
-    /// Like [`take_written_pages`](Self::take_written_pages), and those of them that copiers do not need now. Unless it
-    /// `empties` the log, they stay there if the host can do that, so that the next writes to them cost no fault. The
-    /// guest must not run then.
+    /// The pages that the guest has written since the log was emptied, one bit each, and those of them that copiers do
+    /// not need now. May include pages that were not written. Of the RAM above 3 GiB, it leaves out the words of zeros
+    /// at the end. Unless it `empties` the log, the pages stay there if the host can do that, so that the next writes
+    /// to them cost no fault. The guest must not run then.
     pub(crate) fn read_log(&self, empties: bool) -> Result<(Vec<u64>, Vec<usize>), KvmError> {
         match &self.host {
             Host::Process(spaces) => Ok(spaces.read_log(empties)),
@@ -146,12 +147,6 @@ impl Vm {
     /// The pages that count as written without a fault, if the back end has such.
     pub(in crate::machine) fn opened(&self) -> Option<&Opened> {
         if let Host::Process(spaces) = &self.host { Some(&spaces.opened) } else { None }
-    }
-
-    /// The pages that the guest has written since the last call, one bit each. May include pages that were not written.
-    /// Of the RAM above 3 GiB, it leaves out the words of zeros at the end.
-    pub fn take_written_pages(&self) -> Result<Vec<u64>, KvmError> {
-        Ok(self.read_log(true)?.0)
     }
 
     fn read_dirty_log(&self, empties: bool) -> Result<Vec<u64>, KvmError> {

@@ -188,7 +188,7 @@ impl Judge {
     }
 
     /// Whether trials follow each other closely.
-    pub fn is_alert(&self, now: u64) -> bool {
+    pub(crate) fn is_alert(&self, now: u64) -> bool {
         now < self.asked_until || self.is_urgent(now)
     }
 

@@ -119,14 +119,14 @@ pub fn encode(kind: RecordKind, (first, count): (u64, u32), flushed: u64, payloa
 }
 
 /// The record of a node's state.
-pub fn encode_state(state: &NodeState) -> Vec<u8> {
+pub(crate) fn encode_state(state: &NodeState) -> Vec<u8> {
     // Encoding to memory fails for no value of these types.
     let payload = bincode::serde::encode_to_vec(state, bincode::config::standard()).unwrap_or_default();
     encode(RecordKind::State, (state.log.end, 0), 0, &payload)
 }
 
 /// The state in a record's payload.
-pub fn decode_state(payload: &[u8]) -> Result<NodeState, Flaw> {
+pub(crate) fn decode_state(payload: &[u8]) -> Result<NodeState, Flaw> {
     let limited = bincode::config::standard().with_limit::<{ MAX_LENGTH as usize }>();
     match bincode::serde::decode_from_slice(payload, limited) {
         Ok((state, read)) if read == payload.len() => Ok(state),

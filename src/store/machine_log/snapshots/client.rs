@@ -224,7 +224,7 @@ impl LogAccess {
 
     /// Says which entries are needed, and whether nodes that are being replaced may leave. Has new nodes copy the
     /// newest snapshot.
-    pub async fn coverage(&self) -> Result<Coverage, SnapshotError> {
+    pub(crate) async fn coverage(&self) -> Result<Coverage, SnapshotError> {
         let configuration = self.configuration().await?;
         let lists = self.list().await?;
         let all = || lists.iter().flat_map(|(_, list)| list);

@@ -95,7 +95,7 @@ impl Table {
     }
 
     /// For a packet of the VM at `vm`: the stand-in that sends it, and its receiver.
-    pub fn outbound(&self, vm: Ipv4Addr, packet: &[u8]) -> Option<(&StandIn, &Endpoint)> {
+    pub(crate) fn outbound(&self, vm: Ipv4Addr, packet: &[u8]) -> Option<(&StandIn, &Endpoint)> {
         let ip = Ip::of(packet).filter(|ip| ip.from == vm)?;
         let (container, all, flow) = (self.containers.get(&ip.to)?, self.stand_ins.get(&vm)?, ip.flow());
         let chosen = flow.and_then(|flow| {

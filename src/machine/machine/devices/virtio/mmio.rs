@@ -112,7 +112,7 @@ impl<const QUEUES: usize> Transport<QUEUES> {
     }
 
     /// The negotiated features; none before FEATURES_OK.
-    pub fn negotiated(&self) -> u64 {
+    pub(crate) fn negotiated(&self) -> u64 {
         if self.has(VIRTIO_CONFIG_S_FEATURES_OK) { self.registers.driver_features } else { 0 }
     }
 
@@ -138,7 +138,7 @@ impl<const QUEUES: usize> Transport<QUEUES> {
     }
 
     /// A queue, for changes.
-    pub fn ring_mut(&mut self, index: usize) -> &mut Ring {
+    pub(crate) fn ring_mut(&mut self, index: usize) -> &mut Ring {
         &mut self.rings[index]
     }
 

@@ -16,7 +16,7 @@ use super::misuse::Misuse;
 use super::reach::Reach;
 
 /// The most entries of a queue, and the most descriptors of a chain, those of an indirect table included.
-pub const MAX_SIZE: u16 = 256;
+pub(crate) const MAX_SIZE: u16 = 256;
 
 /// What a driver has written to a queue's registers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -189,7 +189,7 @@ impl Ring {
     }
 
     /// Asks the driver to notify when it makes the next chain available.
-    pub fn ask_for_notification(&mut self, memory: &Reach) -> Result<(), Misuse> {
+    pub(crate) fn ask_for_notification(&mut self, memory: &Reach) -> Result<(), Misuse> {
         match &mut self.queue {
             Some(queue) => queue.enable_notification(memory).map(|_| ()).map_err(|_| Misuse::RingPlace),
             None => Ok(()),
@@ -198,7 +198,7 @@ impl Ring {
 
     /// Asks the driver not to notify. (With event indexes, the driver still notifies once, and then every 65536
     /// chains.)
-    pub fn do_without_notification(&mut self, memory: &Reach) -> Result<(), Misuse> {
+    pub(crate) fn do_without_notification(&mut self, memory: &Reach) -> Result<(), Misuse> {
         match &mut self.queue {
             Some(queue) => queue.disable_notification(memory).map_err(|_| Misuse::RingPlace),
             None => Ok(()),
@@ -207,7 +207,7 @@ impl Ring {
 
     /// Whether the driver wants an interrupt for the chains returned since the last call. Call this after returning all
     /// of them.
-    pub fn interrupt_wanted(&mut self, memory: &Reach) -> Result<bool, Misuse> {
+    pub(crate) fn interrupt_wanted(&mut self, memory: &Reach) -> Result<bool, Misuse> {
         let Some(queue) = &mut self.queue else { return Ok(false) };
         if queue.event_idx_enabled() {
             queue.needs_notification(memory).map_err(|_| Misuse::RingPlace)

@@ -76,7 +76,7 @@ impl Exception {
 
 impl Registers {
     /// An instruction has ended with the trap flag set.
-    pub fn raise_single_step(&mut self) {
+    pub(crate) fn raise_single_step(&mut self) {
         const SINGLE_STEP: u64 = 1 << 14;
         self.debug.dr6 |= SINGLE_STEP;
         let exception = &mut self.events.exception;

@@ -10,22 +10,22 @@ use crate::machine::process::physical::{EXTRA_BYTES, Source};
 use crate::machine::safepoint::PAGE;
 
 /// The addresses that a process can map. Linux usually keeps the first 64 KiB empty.
-pub const MAPPABLE: Range<u64> = 64 << 10..0x7fff_ffff_f000;
+pub(crate) const MAPPABLE: Range<u64> = 64 << 10..0x7fff_ffff_f000;
 /// The stub's own addresses. No release of our Linux kernel maps anything there.
 pub const OWN: Range<u64> = 0x7f00_e000_0000..0x7f00_e000_0000 + PAGE + SLOT_BYTES;
 pub const SLOT: u64 = OWN.start + PAGE;
 pub const SLOT_BYTES: u64 = 64 << 10;
 /// The offsets of the stack in a slot.
-pub const STACK: Range<u64> = 32 << 10..SLOT_BYTES;
+pub(crate) const STACK: Range<u64> = 32 << 10..SLOT_BYTES;
 /// The most stubs of one machine.
 pub const SLOTS: usize = 64;
 /// The most calls in a mailbox.
 pub const MOST_CALLS: usize = 512;
 /// The offset of the filter's `sock_fprog` in the page of code. Its instructions follow.
-pub const FILTER: usize = 2048;
+pub(crate) const FILTER: usize = 2048;
 
 /// The offset of a slot in [`Source::Extra`].
-pub const fn slot_offset(slot: usize) -> u64 {
+pub(crate) const fn slot_offset(slot: usize) -> u64 {
     EXTRA_BYTES + slot as u64 * SLOT_BYTES
 }
 
@@ -56,7 +56,7 @@ pub struct Mailbox {
 const _: () = assert!(size_of::<Mailbox>() as u64 <= STACK.start);
 
 /// For `arch_prctl`. With the argument 0, `cpuid` faults.
-pub const ARCH_SET_CPUID: u64 = 0x1012;
+pub(crate) const ARCH_SET_CPUID: u64 = 0x1012;
 const PR_SET_SYSCALL_USER_DISPATCH: u32 = 59;
 
 std::arch::global_asm!(

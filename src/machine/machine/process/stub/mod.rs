@@ -84,7 +84,7 @@ pub enum Outcome {
 }
 
 /// The stubs of a machine.
-pub struct Stubs {
+pub(crate) struct Stubs {
     /// Before `parent`, so that it can still read the stubs' clocks when it is dropped.
     account: Account,
     parent: Parent,

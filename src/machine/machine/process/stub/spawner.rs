@@ -48,7 +48,7 @@ fn ask(value: i64, files: &[RawFd]) -> io::Result<Message> {
 }
 
 /// A file of zeros in memory.
-pub fn create_file(bytes: u64) -> io::Result<File> {
+pub(crate) fn create_file(bytes: u64) -> io::Result<File> {
     let [file, ..] = ask(bytes as i64, &[])?.files;
     Ok(file.ok_or(Errno::EMFILE)?.into())
 }
@@ -64,7 +64,7 @@ impl Parent {
         Ok(Parent(ours))
     }
 
-    pub fn start_stub(&self, slot: usize) -> io::Result<Pid> {
+    pub(crate) fn start_stub(&self, slot: usize) -> io::Result<Pid> {
         send_number(self.0.as_raw_fd(), slot as i64)?;
         Ok(Pid::from_raw(answered(receive_number(self.0.as_raw_fd())?)? as i32))
     }

@@ -44,7 +44,7 @@ pub fn clock(process: Pid) -> ClockId {
     ClockId::from_raw(!process.as_raw() << 3 | 2)
 }
 
-pub fn read_ns(clock: ClockId) -> Option<u64> {
+pub(crate) fn read_ns(clock: ClockId) -> Option<u64> {
     clock.now().ok().map(|time| Duration::from(time).as_nanos() as u64)
 }
 
@@ -88,7 +88,7 @@ impl Account {
     }
 
     /// The calling thread gives this stub a turn, which ends the one before.
-    pub fn begin_turn(&self, stub: usize) {
+    pub(crate) fn begin_turn(&self, stub: usize) {
         thread_local!(static THREAD: Pid = nix::unistd::gettid());
         self.0.thread.store(THREAD.with(|thread| thread.as_raw()), SeqCst);
         self.0.have_run.fetch_or(self.0.running.swap(1 << stub, SeqCst), SeqCst);

@@ -388,7 +388,7 @@ impl Machine {
     pub(in crate::machine::run) fn set_traps(&mut self) -> Result<(), KvmError> {
         let Some(debug) = &mut self.debug else { return Ok(()) };
         if let Some((stops, catch)) = debug.run.traps.as_ref().filter(|_| !self.vcpu.has_traps()) {
-            self.vcpu.set_traps_for(stops, *catch)?;
+            self.vcpu.set_traps(stops, *catch)?;
         }
         if debug.run.protects { debug.watches.protect(&self.vcpu, self.pages.ram()) } else { Ok(()) }
     }
