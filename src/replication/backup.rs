@@ -96,6 +96,10 @@ impl Replica for Backup {
         self.common.pairing = pairing;
     }
 
+    fn set_peer_outdated(&mut self, is_outdated: bool) {
+        self.common.is_peer_outdated = is_outdated;
+    }
+
     fn next_deadline(&self) -> Option<u64> {
         let again_at = match &self.state {
             State::Connecting { again_at } => *again_at,

@@ -39,6 +39,8 @@ pub struct ReplicaCommon {
     /// The operator wanted to stop the machine while the roles changed.
     pub(super) stop_requested: bool,
     pub(super) pairing: Pairing,
+    /// The peer whose hello comes next is of a release before 0.8.
+    pub(super) is_peer_outdated: bool,
 }
 
 /// The state machine of either role, as its driver uses it.
@@ -51,7 +53,10 @@ pub trait Replica {
     fn on(&mut self, now: u64, input: Input, out: &mut Vec<Self::Action>);
 
     /// Sets how it works with the peer whose hello comes next. Both replicas must get the same value.
-    fn set_pairing(&mut self, _pairing: Pairing) {}
+    fn set_pairing(&mut self, pairing: Pairing);
+
+    /// Sets whether that peer is of a release before 0.8. Its hello is refused then.
+    fn set_peer_outdated(&mut self, is_outdated: bool);
 
     /// When to call [`on`](Self::on) with [`Input::Tick`] at the latest, ns.
     fn next_deadline(&self) -> Option<u64>;
@@ -80,6 +85,7 @@ impl ReplicaCommon {
             ended: false,
             stop_requested: false,
             pairing: Pairing::Equal,
+            is_peer_outdated: false,
         }
     }
 
@@ -95,12 +101,13 @@ impl ReplicaCommon {
 
     /// Why this replica, which needs a peer in `role`, cannot work with the sender.
     pub(super) fn mismatch(&self, hello: &Hello, role: Role) -> Option<Refusal> {
-        match self.pairing {
+        let mismatch = match self.pairing {
             Pairing::Equal => hello.mismatch(&self.me, role),
             Pairing::Checkpoints | Pairing::Verified => {
                 Hello { cpu: self.me.cpu().into(), ..hello.clone() }.mismatch(&self.me, role)
             }
-        }
+        };
+        mismatch.or_else(|| self.is_peer_outdated.then(|| Refusal::Outdated(hello.host_name.clone())))
     }
 
     /// Puts `message` into an envelope with the generation that this replica holds or shares.

@@ -265,7 +265,7 @@ impl Coordinator {
 
     fn advance_join(&mut self, now: u64, seen: Observation) -> Option<Effect> {
         let is_ready = match *self.join.as_ref()? {
-            Join::Requested { .. } => self.guest == Guest::Running && self.waits_for(now, seen).is_none(),
+            Join::Requested { .. } => self.guest == Guest::Running && self.waits_for(now).is_none(),
             Join::Captured { entries, .. } => {
                 self.config.machine_log.is_none() || self.cut.is_none() && entries <= seen.stored
             }
@@ -284,12 +284,11 @@ impl Coordinator {
 
     /// What a new backup has to wait for before its transfer begins. That includes all of a cut: the capture would
     /// withhold the entry which ends the cut, until the cut has ended.
-    pub fn waits_for(&self, now: u64, seen: Observation) -> Option<Wait> {
+    pub fn waits_for(&self, now: u64) -> Option<Wait> {
         match (self.cut, self.snapshot) {
             (Some(Cut::Entry(_)), _) => Some(Wait::Entry),
             (Some(Cut::EndNote), _) => Some(Wait::EndNote),
             (Some(Cut::Snapshot), _) | (None, Need::Required { .. }) => Some(Wait::Snapshot),
-            (None, _) if seen.has_early_writes && !seen.allows_early_writes => Some(Wait::EarlyWrites),
             (None, _) => self.back_off.lasts(now).then_some(Wait::BackOff { failures: self.back_off.failures }),
         }
     }
@@ -309,11 +308,9 @@ impl Coordinator {
         self.guest != Guest::Leaving
     }
 
-    /// Whether writes may complete early. A backup without that feature would refuse the state and the log, and one with
-    /// checkpoints sees no entries.
-    pub fn allows_early_writes(&self, protocol: &Primary, peer_has_feature: bool) -> bool {
-        let peer_knows = protocol.common().peer.is_some() && peer_has_feature;
-        !self.config.takes_checkpoints && (peer_knows || protocol.phase() == Phase::Unprotected)
+    /// Whether writes may complete early. A backup with checkpoints sees no entries.
+    pub fn allows_early_writes(&self, protocol: &Primary) -> bool {
+        !self.config.takes_checkpoints && (protocol.common().peer.is_some() || protocol.phase() == Phase::Unprotected)
     }
 
     /// Outputs of entries from this number on wait for the machine log, when a write quorum has those below `stored`.

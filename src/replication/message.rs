@@ -265,8 +265,8 @@ pub struct Hello {
     pub heartbeat_ns: u64,
     /// Time-out, ns. Both replicas use the primary's.
     pub timeout_ns: u64,
-    /// How the backup gets the state of the guest. Both replicas use the primary's. That of a backup says
-    /// what it knows.
+    /// How the backup gets the state of the guest. Both replicas use the primary's. That of a backup is a mark
+    /// for release 0.8.
     pub method: Method,
     /// What outputs wait for, if storage nodes keep the machine's log. Both replicas use the primary's.
     pub machine_log: Option<ReleaseOn>,
@@ -341,6 +341,9 @@ pub enum Refusal {
     },
     /// The primary has another backup, or is just giving one up.
     Busy,
+    /// The replica on this host is of a release before 0.8. It is sent as [`Version`](Self::Version), which that
+    /// replica can read.
+    Outdated(String),
     /// A reason that this version does not know.
     Other {
         /// Its number.
@@ -369,6 +372,9 @@ impl fmt::Display for Refusal {
                 write!(f, "the time-out of {timeout_ns} ns must be at least two heartbeats of {heartbeat_ns} ns")
             }
             Refusal::Busy => write!(f, "the primary is busy with another backup"),
+            Refusal::Outdated(host) => {
+                write!(f, "the replica of {host} runs a release before 0.8: install 0.8 there first")
+            }
             Refusal::Other { code } => write!(f, "reason {code}, which this version does not know"),
         }
     }

@@ -130,6 +130,10 @@ impl Replica for Primary {
         self.common.pairing = pairing;
     }
 
+    fn set_peer_outdated(&mut self, is_outdated: bool) {
+        self.common.is_peer_outdated = is_outdated;
+    }
+
     fn next_deadline(&self) -> Option<u64> {
         let other = match &self.state {
             State::Claiming(election) | State::Asking(election) => election.deadline(),
@@ -344,13 +348,7 @@ impl Primary {
     fn send_hello(&mut self, out: &mut Vec<Action>) {
         // This hello tells the backup which generation to use.
         self.common.link.fence.expect(self.common.generation);
-        let mut hello = Hello::new(Role::Primary, &self.common.me, &self.common.settings);
-        // After a takeover, a backup of release 0.3 would take checkpoints without any time between them.
-        if hello.method == Method::ON_DEMAND
-            && self.common.peer.as_ref().is_some_and(|peer| !peer.knows_new_checkpoints())
-        {
-            hello.method = Method::Checkpoint { every_ms: Method::EVERY_MS };
-        }
+        let hello = Hello::new(Role::Primary, &self.common.me, &self.common.settings);
         out.push(self.send(Message::Hello(Box::new(hello))));
     }
 

@@ -140,14 +140,13 @@ pub struct Catalogue {
     /// The numbers of the volumes and logs that were deleted last. A node deletes its data only if it finds the number
     /// here: the catalogue could be lost.
     pub deleted: VecDeque<u64>,
-    /// By the volume's number. Release 0.7 drops them, which at worst has an operator choose again.
+    /// By the volume's number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     choices: BTreeMap<u64, Choice>,
-    /// The volumes that do not grow by themselves. It is by name, so it also holds for a copy that replaces one. Release
-    /// 0.7 drops it.
+    /// The volumes that do not grow by themselves. It is by name, so it also holds for a copy that replaces one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sized: BTreeMap<String, SizedBy>,
-    /// Whom the nodes find slow. Release 0.7 drops it, and the nodes write it again.
+    /// Whom the nodes find slow.
     #[serde(default, skip_serializing_if = "Opinions::is_empty")]
     pub opinions: Opinions,
 }

@@ -207,8 +207,7 @@ impl ChainVolume {
         self.end.get().is_some()
     }
 
-    /// Whether a recent answer has promised room for a few MiB of [writes in order](Self::write_in_order). Nodes of
-    /// release 0.4 promise nothing, and neither does a chain that has one of them.
+    /// Whether a recent answer has promised room for a few MiB of [writes in order](Self::write_in_order).
     pub fn promises_room(&self) -> bool {
         boot_clock_ns() < self.promised_until_ns.load(SeqCst)
     }

@@ -1,8 +1,8 @@
 //! How a client asks a node where a volume has holes.
 //!
 //! The question is a read of no bytes at the second byte of a block, so it is ordered and repeated like any read. The
-//! answer is a list of numbers (u64), which count the blocks of a hole and of data in turn, from that block on. A node
-//! of release 0.3 answers with no bytes, and everything counts as data.
+//! answer is a list of numbers (u64), which count the blocks of a hole and of data in turn, from that block on. If it
+//! is empty, everything counts as data.
 
 use crate::chain::storage::BLOCK_BYTES;
 use crate::volume::Extent;

@@ -14,13 +14,10 @@ pub const INITIAL_BYTES: u64 = 10 << 30;
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The bytes that the fullest node in a volume's chain can still take, beside its reserve. `None`: no node answers.
-///
-/// Nodes of release 0.7 do not say, so a volume that has only those does not grow.
 pub async fn room(catalogue: &Catalogue, volume: &VolumeRecord) -> Option<u64> {
     let mut asked = JoinSet::new();
     for node in volume.chain.members.iter().filter_map(|member| catalogue.nodes.get(&member.node).cloned()) {
         asked.spawn(async move { timeout(TIMEOUT, link::room(&node)).await.ok()? });
     }
-    let answers = Vec::from_iter(asked.join_all().await.into_iter().flatten());
-    (!answers.is_empty()).then(|| answers.into_iter().flatten().min().unwrap_or(0))
+    asked.join_all().await.into_iter().flatten().min()
 }

@@ -2,8 +2,6 @@
 //! cannot be reached, is lost with it: the state machines repeat what still matters.
 
 mod progress;
-mod released;
-
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::io;
@@ -14,7 +12,6 @@ use std::time::Duration;
 
 use lockstep_transport::accept::with_write_timeout;
 use lockstep_transport::deferral::Deferral;
-use lockstep_transport::features::Features;
 use lockstep_transport::{Service, Stream};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -158,9 +155,7 @@ pub async fn state_of(node: &NodeRecord) -> Option<NodeState> {
 /// Like [`state`], with the condition of the node's disk. A node answers even while its disk hangs.
 pub async fn health(address: Option<String>) -> Result<(NodeState, DiskHealth), FrameError> {
     let (state, disk, _) = read_extended::<NodeState, _>(&mut call(address, Caller::State).await?).await?;
-    // Earlier releases only know whether the disk is full.
-    let disk = disk.unwrap_or(if state.is_full { DiskHealth::Full } else { DiskHealth::Ok });
-    Ok((state, disk))
+    Ok((state, disk.unwrap_or(DiskHealth::Ok)))
 }
 
 /// Like [`state_of`], with the condition of the node's disk.
@@ -169,15 +164,14 @@ pub async fn health_of(node: &NodeRecord) -> Option<(NodeState, DiskHealth)> {
 }
 
 /// The machine logs of which the node at `address` has begun a new copy, each with the identity of that copy. `None`: it
-/// does not say, like those of release 0.4.
+/// does not answer.
 pub async fn new_copies(address: String) -> Option<BTreeMap<u64, NodeId>> {
     let mut stream = call(Some(address), Caller::State).await.ok()?;
     let (_, extension, _) = read_extended::<NodeState, (DiskHealth, _)>(&mut stream).await.ok()?;
     Some(extension?.1)
 }
 
-/// The state of a node, and its copies that may have to be compared, by volume. Those of release 0.7 name none. `None`:
-/// it does not answer.
+/// The state of a node, and its copies that may have to be compared, by volume. `None`: it does not answer.
 pub async fn copies(node: &NodeRecord) -> Option<(NodeState, BTreeMap<u64, CopyState>)> {
     let mut stream = call(Some(node.address.clone()), Caller::State).await.ok()?;
     let (state, extension, _) =
@@ -185,22 +179,15 @@ pub async fn copies(node: &NodeRecord) -> Option<(NodeState, BTreeMap<u64, CopyS
     (state.log_node == node.log_node).then(|| (state, extension.map(|(.., copies)| copies).unwrap_or_default()))
 }
 
-/// The bytes by which a node lets volumes grow. `None`: it does not answer. `Some(None)`: it does not say.
-pub(crate) async fn room(node: &NodeRecord) -> Option<Option<u64>> {
+/// The bytes by which a node lets volumes grow. `None`: it does not answer.
+pub(crate) async fn room(node: &NodeRecord) -> Option<u64> {
     type Extension = (DiskHealth, BTreeMap<u64, NodeId>, BTreeMap<u64, CopyState>, u64);
     let mut stream = call(Some(node.address.clone()), Caller::State).await.ok()?;
     let (state, extension, _) = read_extended::<NodeState, Extension>(&mut stream).await.ok()?;
-    (state.log_node == node.log_node).then(|| extension.map(|(.., room)| room))
+    extension.filter(|_| state.log_node == node.log_node).map(|(.., room)| room)
 }
 
-/// The features of the node at `address`. `None`: it does not say.
-pub async fn features(address: String) -> Option<Features> {
-    let mut stream = call(Some(address), Caller::Version).await.ok()?;
-    let (version, announced, _) = read_extended::<String, String>(&mut stream).await.ok()?;
-    Some(announced.map_or_else(|| released::features(&version), |names| Features::parse(&names)))
-}
-
-/// How many clients of a volume are connected to a node. `None`: it does not say, like those of release 0.3.
+/// How many clients of a volume are connected to a node. `None`: it does not answer.
 pub(crate) async fn clients(node: NodeRecord, volume: u64) -> Option<u64> {
     let mut stream = call_extended(Some(node.address), Caller::State, volume).await.ok()?;
     let (state, clients, _) = read_extended::<NodeState, u64>(&mut stream).await.ok()?;

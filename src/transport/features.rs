@@ -1,6 +1,7 @@
 //! What agents, replicas and storage nodes can do, by name.
 //!
-//! Each announces its [`Features`]. Releases up to 0.5 announce none, so the modules `released` infer theirs.
+//! Each announces its [`Features`]. Every supported peer has those that are declared here, but release 0.8 still checks
+//! them, so they must stay.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -75,14 +76,33 @@ impl fmt::Display for Feature {
     }
 }
 
-/// A peer lacks a feature.
+/// Why a peer is too old.
 #[derive(Debug, thiserror::Error)]
-#[error("the {role} of {host} is too old for {feature}: upgrade it first")]
-pub struct Lack {
-    role: &'static str,
-    /// The peer's host.
-    pub host: String,
-    feature: Feature,
+pub enum Lack {
+    /// It lacks a feature.
+    #[error("the {role} of {host} is too old for {feature}: upgrade it first")]
+    Feature {
+        /// The kind of process.
+        role: &'static str,
+        /// The peer's host.
+        host: String,
+        /// What it lacks.
+        feature: Feature,
+    },
+    /// Its release is older than the predecessor of this one.
+    #[error("the {role} of {host} runs a release before 0.8: install 0.8 there first")]
+    Release {
+        /// The kind of process.
+        role: &'static str,
+        /// The peer's host.
+        host: String,
+    },
+}
+
+/// Fails if the process with this `role` on `host` reports a `version` before 0.8.
+pub fn check_release(version: &str, role: &'static str, host: &str) -> Result<(), Lack> {
+    let minor = version.strip_prefix("0.").and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
+    if minor.is_some_and(|minor| minor < 8) { Err(Lack::Release { role, host: host.into() }) } else { Ok(()) }
 }
 
 /// The features of a peer, also those that only a later release knows. As text, they are names separated by `+`.
@@ -109,7 +129,7 @@ impl Features {
     /// Fails unless all `needed` ones are among them. They are those of the process with this `role` on `host`.
     pub fn check(&self, needed: &[Feature], role: &'static str, host: &str) -> Result<(), Lack> {
         let lacking = needed.iter().find(|feature| !self.has(**feature));
-        lacking.map_or(Ok(()), |&feature| Err(Lack { role, host: host.into(), feature }))
+        lacking.map_or(Ok(()), |&feature| Err(Lack::Feature { role, host: host.into(), feature }))
     }
 }
 

@@ -1,8 +1,8 @@
 //! Holds a guest's disk writes, so that several volumes can be saved as of one moment. The guest runs on, as it would
 //! with a slow disk.
 //!
-//! The request is a marked status request, which releases up to 0.6 answer with their status. The host answers when no
-//! write is under way. The hold ends with the client's next message, with its connection, or after [`TIMEOUT`].
+//! The request is a marked status request. The host answers when no write is under way. The hold ends with the client's
+//! next message, with its connection, or after [`TIMEOUT`].
 
 use std::time::Duration;
 
@@ -25,9 +25,6 @@ pub trait HeldWrites: Send + Sync {
 /// Why writes are not held, or were not held to the end.
 #[derive(Debug, thiserror::Error)]
 pub enum HoldError {
-    /// The host runs release 0.6 or an earlier one.
-    #[error("its host is too old to hold writes")]
-    Unsupported,
     /// The host refuses, for this reason.
     #[error("{0}")]
     Refused(String),
@@ -63,7 +60,6 @@ impl Hold {
         match answer.map_err(DialError::from)?.ok_or(DialError::Closed)? {
             ServerMessage::Answer(Answer { accepted: true, .. }) => Ok(()),
             ServerMessage::Answer(Answer { text, .. }) => Err(HoldError::Refused(text)),
-            ServerMessage::Status(_) => Err(HoldError::Unsupported),
             ServerMessage::Refused(refusal) => Err(DialError::Refused(refusal).into()),
             _ => Err(DialError::NotLockstep.into()),
         }

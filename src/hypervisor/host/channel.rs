@@ -66,7 +66,7 @@ pub struct Connection {
     pub collects: bool,
     traffic: Traffic,
     /// What the peer has announced.
-    features: Option<Features>,
+    features: Features,
     pub(super) peer_terms: Option<Terms>,
     /// What this host announces.
     pub(super) terms: Terms,
@@ -133,7 +133,7 @@ impl Connection {
             payload: Vec::new(),
             collects: false,
             traffic: Traffic::default(),
-            features: None,
+            features: Features::default(),
             peer_terms: None,
             terms,
             deferral,

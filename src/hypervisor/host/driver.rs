@@ -233,7 +233,7 @@ where
                 self.host.machine_log.iter_mut().for_each(|log| log.relay(&order));
             }
             if let Ok(Some(Envelope { message: Message::Hello(hello), .. })) = &next {
-                self.host.peer_features = connection.features(hello);
+                self.protocol.set_peer_outdated(connection.is_peer_outdated());
                 self.protocol.set_pairing(self.host.agree_with(hello.role));
             }
             match next {

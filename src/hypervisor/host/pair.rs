@@ -111,7 +111,6 @@ pub async fn run(site: HostConfig, start: Start) -> Result<PairEnd, HostError> {
         listener: Listener::new(listener),
         peers,
         next_peer: 0,
-        peer_features: Default::default(),
         connection: None,
         guest: None,
         log_copy: None,

@@ -75,8 +75,6 @@ pub(super) struct HostState {
     /// next.
     pub peers: Vec<String>,
     pub next_peer: usize,
-    /// The features of the replica that has sent the last hello.
-    pub peer_features: lockstep_transport::features::Features,
     /// What this host announces to the next replica.
     pub terms: Terms,
     /// How it works with the last one.
@@ -130,9 +128,6 @@ impl HostState {
     /// Decides how to work with the peer whose hello has arrived.
     pub fn agree_with(&mut self, peer_role: message::Role) -> Pairing {
         let both = self.connection.as_ref().and_then(|it| Some((&it.terms, it.peer_terms.as_ref()?)));
-        if both.is_none() && peer_role == message::Role::Backup && self.terms.takes_any_cpu {
-            tracing::warn!("the backup cannot run this guest, because it is older than release 0.6: upgrade it");
-        }
         self.pairing = match peer_role {
             message::Role::Backup => both.map(|(own, backup)| own.pairing(backup)),
             message::Role::Primary => {

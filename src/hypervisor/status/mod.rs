@@ -181,7 +181,7 @@ pub struct Status {
     /// The random number that identifies this process to the arbiter, 16 hexadecimal digits; empty where there is no
     /// pair.
     pub process: String,
-    /// The version of the program; empty in answers of the first release.
+    /// The version of the program.
     pub program: String,
     /// The role of this host for the machine.
     pub role: Role,
@@ -199,7 +199,7 @@ pub struct Status {
     pub peer_control: Option<String>,
     /// Memory of the guest, in MiB; `None` until this host knows it.
     pub memory_mib: Option<u64>,
-    /// What this process takes of its host; `None` in answers of older releases.
+    /// What this process takes of its host.
     pub usage: Option<Usage>,
     /// How far the backup's execution is behind the primary's, in nanoseconds.
     pub execution_lag_ns: Option<u64>,

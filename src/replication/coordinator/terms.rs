@@ -86,10 +86,6 @@ pub struct Observation {
     pub is_log_congested: bool,
     /// The generation that has taken over the log.
     pub fenced_by: Option<u64>,
-    /// There are early writes of which the log does not say that they are stable.
-    pub has_early_writes: bool,
-    /// The disk may add more. Set this on the disk before looking at `has_early_writes`.
-    pub allows_early_writes: bool,
     /// A checkpoint was captured, and its [`Event::Captured`] is still to come. It matters only after the last report.
     pub owes_checkpoint: bool,
 }
@@ -138,8 +134,6 @@ pub enum Wait {
     Entry,
     /// The catalogue's note that a cut log has ended.
     EndNote,
-    /// The early writes so far, which this backup could not continue.
-    EarlyWrites,
     /// The end of the back-off.
     BackOff {
         /// So many backups have failed in a row.

@@ -308,6 +308,7 @@ fn encode_refusal(refusal: &Refusal, payload: &mut Vec<u8>) -> u32 {
             6
         }
         Refusal::Busy => 7,
+        Refusal::Outdated(_) => encode_refusal(&Refusal::Version { ours: VERSION, theirs: VERSION }, payload),
         Refusal::Other { code } => *code,
     }
 }

@@ -9,7 +9,7 @@
 //! A backup with checkpoints gets the entries since the last one, as at the guest's end. The new primary's checkpoints
 //! count as its transfer 0.
 
-use super::{Action, Method, Primary, ReplicaCommon, State};
+use super::{Action, Primary, ReplicaCommon, State};
 use crate::backup::{self, Backup};
 use crate::claim::{Answer, Election, Question};
 use crate::message::Message;
@@ -58,11 +58,8 @@ impl Primary {
     }
 
     pub(super) fn on_switch_requested(&mut self, out: &mut Vec<Action>) {
-        let can_take_over = self.common.settings.method == Method::Replay
-            || self.common.peer.as_ref().is_some_and(|peer| peer.knows_new_checkpoints());
         let why_not = match (&self.state, self.switch) {
             _ if self.common.ended => NoSwitch::Ended,
-            (State::Protected, _) if !can_take_over => NoSwitch::Checkpoints,
             (State::Protected, Switch::No) => {
                 // Check first whether the arbiter can be reached, so that the guest is not paused in vain.
                 self.switch = Switch::Reading;

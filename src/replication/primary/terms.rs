@@ -88,8 +88,6 @@ pub enum Action {
 pub enum NoSwitch {
     /// There is no backup that could take over.
     Unprotected,
-    /// The backup gets checkpoints, and is of a release that cannot take over from them in a switch.
-    Checkpoints,
     /// A switch is already in progress.
     UnderWay,
     /// The guest has ended.
@@ -111,7 +109,6 @@ impl fmt::Display for NoSwitch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             NoSwitch::Unprotected => "there is no backup that could take over",
-            NoSwitch::Checkpoints => "the backup is too old for a switch with checkpoints: upgrade it first",
             NoSwitch::UnderWay => "a switch is under way",
             NoSwitch::Ended => "the guest has ended",
             NoSwitch::Unreachable => "the arbiter does not answer, and no host can take over without it",

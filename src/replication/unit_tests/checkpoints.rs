@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::Method;
-use crate::primary::NoSwitch;
 
 const SETTINGS: Settings = Settings { start_alone: true, method: Method::Checkpoint { every_ms: 50 }, ..DEFAULT };
 const DEFAULT: Settings = Settings {
@@ -99,35 +98,6 @@ fn a_joining_backup_hears_of_the_end_also_if_the_log_was_dropped() {
     (0..3).for_each(|_| drop(on(&mut primary, 1, appended(1))));
     let ends = on(&mut primary, 2, Input::GuestEnded);
     assert_eq!(ends[0], primary::Action::Send(of(1, Message::Goodbye(Goodbye::Ended { entries: 8 }))));
-}
-
-#[test]
-fn a_backup_of_release_0_3_gets_no_switch() {
-    // It names the method of the last primary that it has met.
-    for method in [Method::Replay, SETTINGS.method, Method::ON_DEMAND] {
-        let hello = Hello { method, ..Hello::new(Role::Backup, &identity(2, "beta"), &SETTINGS) };
-        let mut primary = protect(joined_by(of(0, Message::Hello(Box::new(hello)))));
-        assert_eq!(on(&mut primary, 1, Input::SwitchRequested), [primary::Action::NoSwitch(NoSwitch::Checkpoints)]);
-    }
-}
-
-#[test]
-fn a_backup_of_release_0_3_is_told_of_an_interval_instead_of_checkpoints_on_demand() {
-    let new = Hello::new(Role::Backup, &identity(2, "beta"), &SETTINGS);
-    let old = Hello { method: Method::Replay, ..new.clone() };
-    for (hello, told) in [(new, Method::ON_DEMAND), (old, SETTINGS.method)] {
-        let mut primary = Primary::new(identity(1, "alpha"), Settings { method: Method::ON_DEMAND, ..SETTINGS });
-        for input in [Input::Start, Input::Arbiter(Answer::Holds(None)), Input::Arbiter(Answer::Won), Input::Connected]
-        {
-            on(&mut primary, 0, input);
-        }
-        let actions = on(&mut primary, 0, Input::Received(of(0, Message::Hello(Box::new(hello)))));
-        let method = actions.iter().find_map(|action| match action {
-            primary::Action::Send(Envelope { message: Message::Hello(hello), .. }) => Some(hello.method),
-            _ => None,
-        });
-        assert_eq!(method, Some(told));
-    }
 }
 
 #[test]

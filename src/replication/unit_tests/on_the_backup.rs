@@ -213,6 +213,18 @@ fn entries_with_a_gap_are_neither_replayed_nor_acknowledged() {
 }
 
 #[test]
+fn a_primary_before_release_0_8_is_refused_by_name() {
+    let mut backup = Backup::new(identity(2, "beta"), Settings::default());
+    on(&mut backup, 0, Input::Start);
+    on(&mut backup, 0, Input::Connected);
+    backup.set_peer_outdated(true);
+    let refusal = Refusal::Outdated(hello(Role::Primary).host_name);
+    assert!(refusal.to_string().ends_with("runs a release before 0.8: install 0.8 there first"));
+    let refused = on(&mut backup, 1, Input::Received(message_hello(Role::Primary, 1)));
+    assert_eq!(refused, [Send(Envelope::refuse(refusal.clone())), Disconnect, Stop(StopReason::Mismatch(refusal))]);
+}
+
+#[test]
 fn refusals_stop_it_except_that_it_comes_back_to_a_busy_primary() {
     let connected = || {
         let mut backup = Backup::new(identity(2, "beta"), Settings::default());

@@ -228,7 +228,7 @@ impl StoredVolume {
         if let Some(wrong) = blocks.iter().find(is_wrong) {
             return Err(StoreError::Range { at: wrong.number.saturating_mul(BLOCK_BYTES), length: BLOCK_BYTES });
         }
-        // A node of release 0.2 answers each gap with a block. If that is unwritten, it gets no entry in the map.
+        // A block that is unwritten on both nodes gets no entry in the map.
         let mut changes = Vec::with_capacity(blocks.len());
         for block in blocks {
             let old = || self.versions_in(block.number..block.number + 1, View::Newest);

@@ -1,7 +1,7 @@
 //! Tells whether two copies of a volume have one history. They may not, if a disk was restored from an earlier image.
 //!
 //! The head writes *notes*: empty records in the names of reserved clients. So they reach every disk in order with the
-//! data, cost no flush of their own, and nodes of earlier releases store and copy them like any other record.
+//! data, cost no flush of their own, and are stored and copied like any other record.
 //!
 //! | note | says |
 //! | --- | --- |

@@ -230,8 +230,7 @@ impl Manager {
         }
     }
 
-    /// To whom the report that has just come from `node` itself is passed on: to those that may not have got it. Nodes
-    /// of earlier releases do not say whom they miss while they are outside, and remove whom they do not hear.
+    /// To whom the report that has just come from `node` itself is passed on: to those that may not have got it.
     pub fn relays(&self, config: &Config, node: NodeId) -> Vec<NodeId> {
         let others = self.nodes.iter().copied().filter(|other| *other != node && Some(*other) != self.me);
         others.filter(|other| config.member(*other).is_none() || !self.reports.are_linked(node, *other)).collect()

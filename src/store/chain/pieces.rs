@@ -3,8 +3,6 @@
 //! A copy skips the blocks that neither node has ever written. If the last block of a [`Message::Fetch`] is such a
 //! block, its version is replaced by a *gap*: a version that no record has, and that says how many unwritten blocks
 //! begin there. The [`Message::Piece`] counts as many of them as compared as are unwritten on its own node too.
-//!
-//! A node of release 0.2 sends no gaps. It takes one for a version that differs, and sends that block.
 
 use super::message::Message;
 use super::storage::{Block, Version};

@@ -18,7 +18,7 @@ pub(super) const BYTES_FOR_A_VOLUME: u64 = 8 << 20;
 /// See the module.
 #[derive(Default)]
 pub(super) struct Promises {
-    /// What the other nodes have said last. Those of release 0.4 say nothing.
+    /// What the other nodes have said last.
     rooms: BTreeMap<NodeId, Room>,
     /// For each volume, the client that relies on a promise, and its newest such request.
     relied_on: BTreeMap<u64, (u64, u64)>,

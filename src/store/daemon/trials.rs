@@ -79,7 +79,7 @@ pub(super) async fn give(shared: Arc<Shared>) {
 
 async fn try_node(shared: Arc<Shared>, node: NodeId) {
     let (trials, mut connection, mut pulse) = (&shared.trials, None, Pulse::default());
-    let mut alarm = trials.alarm.subscribe();
+    let (mut alarm, mut is_reported) = (trials.alarm.subscribe(), false);
     loop {
         let pause = Duration::from_nanos(trials.judge().pause_ns(boot_clock_ns()));
         if pause < TRIAL_TIME {
@@ -92,23 +92,36 @@ async fn try_node(shared: Arc<Shared>, node: NodeId) {
         }
         let address = shared.known.newest().catalogue.nodes.get(&node).map(|record| record.address.clone());
         let trial = trials.judge().trial(boot_clock_ns(), node);
-        let outcome = run(&mut connection, address, trial).await;
+        let outcome = run(&mut connection, address, trial).await.unwrap_or_else(|Outdated| {
+            if !std::mem::replace(&mut is_reported, true) {
+                tracing::error!("storage node {node} runs a release before 0.8: install 0.8 there first");
+            }
+            Outcome::Refused
+        });
         trials.tell(|judge, now| judge.on_outcome(now, node, trial, outcome));
         trials.ended.notify_one();
     }
 }
 
+/// The other node is of a release before 0.8, and knows no trials.
+struct Outdated;
+
 /// Keeps the connection only if the trial is answered.
-async fn run(connection: &mut Option<BufReader<Stream>>, address: Option<String>, trial: Trial) -> Outcome {
+async fn run(
+    connection: &mut Option<BufReader<Stream>>,
+    address: Option<String>,
+    trial: Trial,
+) -> Result<Outcome, Outdated> {
     let mut stream = match connection.take() {
         Some(stream) => stream,
         None => match timeout(TRIAL_TIME, open(address)).await {
             Ok(Ok(Some(stream))) => stream,
             Ok(Err(FrameError::Connection(error))) if error.kind() == io::ErrorKind::TimedOut => {
-                return Outcome::Unconnected;
+                return Ok(Outcome::Unconnected);
             }
-            Ok(Ok(None) | Err(_)) => return Outcome::Refused,
-            Err(_) => return Outcome::Unconnected,
+            Ok(Ok(None)) => return Err(Outdated),
+            Ok(Err(_)) => return Ok(Outcome::Refused),
+            Err(_) => return Ok(Outcome::Unconnected),
         },
     };
     let (began_ns, mut frame) = (boot_clock_ns(), Vec::new());
@@ -118,14 +131,14 @@ async fn run(connection: &mut Option<BufReader<Stream>>, address: Option<String>
         stream.write_all(&frame).await?;
         read::<Answer>(&mut stream).await
     };
-    match timeout(TRIAL_TIME, ask).await {
+    Ok(match timeout(TRIAL_TIME, ask).await {
         Ok(Ok(((probe, _), _))) => {
             *connection = Some(stream);
             Outcome::Answered(boot_clock_ns() - began_ns, probe)
         }
         Ok(Err(_)) => Outcome::Refused,
         Err(_) => Outcome::Unanswered,
-    }
+    })
 }
 
 /// `None`: the node knows no trials.

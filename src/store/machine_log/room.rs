@@ -25,7 +25,7 @@ pub(super) struct Room {
     pub file_system: u64,
 }
 
-/// What the nodes of a log have said about their space. Silent nodes and those of release 0.4 are missing.
+/// What the nodes of a log have said about their space. Silent nodes are missing.
 pub struct Rooms {
     pub(super) configuration: Configuration,
     pub(super) nodes: BTreeMap<NodeId, Room>,

@@ -121,8 +121,7 @@ pub enum SnapshotRequest {
     },
 }
 
-/// The extension of a [`SnapshotRequest`]. Nodes of release 0.3 ignore it. The first answer of other nodes has an
-/// extension too.
+/// The extension of a [`SnapshotRequest`]. The node's first answer has an extension too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Qualifier {
     /// Of `List`: the caller runs the machine, and makes its snapshots. The extension of every list says whether a host
@@ -130,7 +129,7 @@ pub(crate) enum Qualifier {
     HostMakesThem,
     /// Of `Store`: the content is this increment. The extension of the answer is `true`.
     Increment(Increment),
-    /// Of `List`: the node's [`Room`](super::room::Room) follows that extension. Nodes of release 0.4 leave it out.
+    /// Of `List`: the node's [`Room`](super::room::Room) follows that extension.
     Room,
 }
 

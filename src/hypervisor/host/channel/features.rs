@@ -5,7 +5,7 @@
 //! has the features, and its second the [terms](crate::host::terms) as JSON.
 
 use lockstep_machine::log::frame::{self, FrameKind};
-use lockstep_replication::message::{Envelope, Hello, Message};
+use lockstep_replication::message::{Envelope, Message};
 use lockstep_transport::features::{Feature, Features};
 
 use super::{ChannelError, Connection, MAX_HELLO_BYTES, decode, now};
@@ -13,9 +13,9 @@ use super::{ChannelError, Connection, MAX_HELLO_BYTES, decode, now};
 const ANNOUNCEMENT: u32 = 1;
 
 impl Connection {
-    /// The features of the peer, which has sent this hello.
-    pub(in crate::host) fn features(&self, hello: &Hello) -> Features {
-        self.features.clone().unwrap_or_else(|| hello.inferred_features())
+    /// Whether the peer, whose hello has arrived, lacks a feature that every replica of release 0.8 has.
+    pub(in crate::host) fn is_peer_outdated(&self) -> bool {
+        !self.features.has(Feature::LOG_RELAY)
     }
 
     fn announce(&mut self) -> Result<(), ChannelError> {
@@ -33,7 +33,7 @@ impl Connection {
             if (frame.kind, frame.count) == (FrameKind::Hello, ANNOUNCEMENT) {
                 let text = String::from_utf8_lossy(frame.payload);
                 let mut lines = text.lines();
-                self.features = Some(Features::parse(lines.next().unwrap_or_default()));
+                self.features = Features::parse(lines.next().unwrap_or_default());
                 self.peer_terms = lines.next().and_then(|line| serde_json::from_str(line).ok());
                 self.inbox.copy_within(at + length..self.filled, at);
                 self.filled -= length;
@@ -71,7 +71,7 @@ impl Connection {
 mod tests {
     use std::time::Duration;
 
-    use lockstep_replication::message::Role;
+    use lockstep_replication::message::{Hello, Role};
     use lockstep_replication::{Identity, Settings};
     use lockstep_transport::Service;
 
@@ -86,15 +86,13 @@ mod tests {
             let address = listener.local_addr().unwrap().to_string();
             let stream = lockstep_transport::connect(address, Service::Channel, Duration::from_secs(60)).await;
             let mut backup = Connection::new(stream.unwrap());
-            // It lacks the mark of early writes.
             let mut hello =
                 Hello::new(Role::Backup, &Identity::new("vm", 1, "b", "cpu").unwrap(), &Settings::default());
             if asks {
                 hello.ask_for_features();
             }
             let heartbeat = Message::Heartbeat { sent_at: 1, guest_clock_ns: 0, released: 0 };
-            let sent =
-                [Message::Hello(hello.clone().into()), heartbeat].map(|message| Envelope { generation: 0, message });
+            let sent = [Message::Hello(hello.into()), heartbeat].map(|message| Envelope { generation: 0, message });
             sent.iter().for_each(|envelope| backup.send(envelope).unwrap());
             let terms = Default::default();
             let mut primary = tokio::select! {
@@ -103,7 +101,7 @@ mod tests {
             };
             assert_eq!([receive(&mut primary).await, receive(&mut primary).await], sent);
             assert_eq!(primary.traffic().sent > 0, asks);
-            assert_eq!([primary, backup].map(|side| side.features(&hello).has(Feature::EARLY_WRITES)), [asks; 2]);
+            assert_eq!([primary, backup].map(|side| side.is_peer_outdated()), [!asks; 2]);
         }
     }
 

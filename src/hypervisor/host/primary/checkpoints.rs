@@ -7,7 +7,6 @@ use lockstep_machine::machine::interface::Control;
 use lockstep_machine::machine::pages::DirtyLog;
 use lockstep_replication::Method;
 use lockstep_replication::output_gate::{Gated, Protection};
-use lockstep_transport::features::Feature;
 
 use super::Driver;
 use crate::migration::VmHandle;
@@ -37,8 +36,7 @@ impl Driver<'_> {
                 events.control(Control::Switch);
             }
         };
-        let sends_changes = self.host.peer_features.has(Feature::NEW_CHECKPOINTS);
-        let (checkpoints, disk) = (Checkpoints { schedule, sends_changes, missing }, self.host.backends.disk.clone());
+        let (checkpoints, disk) = (Checkpoints { schedule, missing }, self.host.backends.disk.clone());
         self.role.source = Some(Source::begin(transfer, vm, disk, settings, checkpoints, at_pause));
     }
 

@@ -5,10 +5,8 @@ use std::time::Duration;
 
 use lockstep_machine::machine::interface::Control;
 use lockstep_machine::os::clock::boot_clock_ns;
-use lockstep_replication::common::Replica;
 use lockstep_replication::coordinator::{Config, Effect, Event, Observation, Sample, Snapshots, Wait};
 use lockstep_replication::output_gate::Gated;
-use lockstep_transport::features::Feature;
 
 use super::Driver;
 use crate::disk::queue::ReadBudget;
@@ -36,16 +34,13 @@ impl Driver<'_> {
 
     /// Does all that need not wait any more.
     pub(super) fn coordinate(&mut self) -> Result<(), HostError> {
-        self.host.backends.disk.iter().for_each(|disk| disk.allow_early_writes(self.allows_early_writes()));
+        let allows_early_writes = self.role.coordinator.allows_early_writes(&self.protocol);
+        self.host.backends.disk.iter().for_each(|disk| disk.allow_early_writes(allows_early_writes));
         loop {
             let seen = self.observe();
             let Some(effect) = self.role.coordinator.poll(boot_clock_ns(), &self.protocol, seen) else { return Ok(()) };
             self.apply(effect)?;
         }
-    }
-
-    fn allows_early_writes(&self) -> bool {
-        self.role.coordinator.allows_early_writes(&self.protocol, self.host.peer_features.has(Feature::EARLY_WRITES))
     }
 
     fn observe(&self) -> Observation {
@@ -54,8 +49,6 @@ impl Driver<'_> {
             stored: self.host.stored(),
             is_log_congested: progress.is_stalled || self.role.is_slowed,
             fenced_by: progress.fenced.map(|fenced| fenced.newer),
-            has_early_writes: self.host.backends.has_early_writes(),
-            allows_early_writes: self.allows_early_writes(),
             owes_checkpoint: self.role.last_report.is_some()
                 && self.role.source.as_ref().is_some_and(Source::owes_state),
         }
@@ -130,7 +123,7 @@ impl Driver<'_> {
 
     /// What a new backup waits for, and after a cut the outputs.
     pub(super) fn waits_for(&self) -> Option<String> {
-        let what = match self.role.coordinator.waits_for(boot_clock_ns(), self.observe())? {
+        let what = match self.role.coordinator.waits_for(boot_clock_ns())? {
             Wait::Snapshot => {
                 let problem = self.role.snapshots.as_ref().and_then(SnapshotThread::problem);
                 let why = problem.unwrap_or_else(|| "the log before it cannot be replayed".into());
@@ -138,11 +131,6 @@ impl Driver<'_> {
             }
             Wait::Entry => "the storage nodes that keep the machine's log, to confirm its new snapshot".into(),
             Wait::EndNote => "the arbiter, to note that the machine's log has ended".into(),
-            Wait::EarlyWrites => {
-                let check = |host: &str| self.host.peer_features.check(&[Feature::EARLY_WRITES], "replica", host).err();
-                let lack = self.protocol.common().peer.as_ref().and_then(|peer| check(&peer.host_name));
-                format!("the disk's last writes{}", lack.map(|lack| format!(", because {lack}")).unwrap_or_default())
-            }
             Wait::BackOff { failures } => format!("a pause, because {failures} backups have failed"),
         };
         Some(if self.role.coordinator.is_cut() { what } else { what + ONLY_JOIN_WAITS })

@@ -33,7 +33,7 @@ impl Driver<'_> {
     pub(super) fn on_suspicion(&mut self, suspicion: &Suspicion) {
         let Some(safe_mode) = self.host.guest.as_ref().map(|guest| guest.safe_mode.clone()) else { return };
         let has_diverged = suspicion.backup_fault() == Some(BackupFault::Divergence);
-        // A backup of an earlier release ends at the first entry of the safe mode.
+        // A backup that cannot follow the safe mode fails without a divergence.
         if has_diverged || safe_mode.is_on() {
             self.notify(Event::BackupFailed { has_diverged });
         }

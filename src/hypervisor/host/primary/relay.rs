@@ -4,7 +4,6 @@ use lockstep_replication::ReleaseOn;
 use lockstep_replication::common::Replica;
 use lockstep_replication::phase::Phase;
 use lockstep_store::machine_log::relay::Orders;
-use lockstep_transport::features::Feature;
 
 use super::Driver;
 
@@ -15,7 +14,6 @@ impl Driver<'_> {
             self.role.orders = None;
         } else if self.role.orders.is_none()
             && let Some(log) = self.host.machine_log.as_ref().filter(|log| log.release_on() != ReleaseOn::Quorum)
-            && self.host.peer_features.has(Feature::LOG_RELAY)
         {
             self.role.orders = log.written().map(|log| log.relay_from(self.protocol.common().entries));
         }

@@ -23,8 +23,6 @@ use crate::execution::schedule::{Cadence, Schedule};
 #[derive(Default)]
 pub(crate) struct Checkpoints {
     pub schedule: Arc<Schedule>,
-    /// The backup understands the changes of a page.
-    pub sends_changes: bool,
     /// The backup has the memory already, apart from the pages in this log.
     pub missing: Option<DirtyLog>,
 }
@@ -46,7 +44,7 @@ impl Checkpoints {
         at_pause: impl Fn() -> bool + Clone + Send + 'static,
         mut send: impl FnMut(Part<'_>) -> Result<(), CopyError>,
     ) -> Result<(), CopyError> {
-        let (mut sent, mut buffer) = (SentPages::new(self.sends_changes), Vec::new());
+        let (mut sent, mut buffer) = (SentPages::default(), Vec::new());
         while let Some(is_awaited) = self.schedule.wait(cadence) {
             let (at_pause, ticks) = (at_pause.clone(), is_stock(&vm.boot).then(|| vm.events.clone()));
             let stopped = precopy::stop(vm, None, changes, move |still| {

@@ -11,18 +11,13 @@ pub const GENERATION: usize = 8192;
 type Pages = BTreeMap<u32, Box<[u8; PAGE]>>;
 
 /// Pages as the backup has them.
+#[derive(Default)]
 pub struct SentPages {
-    /// The backup understands changes.
-    is_on: bool,
     newer: Pages,
     older: Pages,
 }
 
 impl SentPages {
-    pub fn new(is_on: bool) -> Self {
-        SentPages { is_on, newer: Pages::new(), older: Pages::new() }
-    }
-
     /// What the backup needs to have these pages. Each chunk is packed when it is asked for, and must be sent.
     pub fn chunks<'a>(
         &mut self,
@@ -45,7 +40,7 @@ impl SentPages {
         if is_zero || !known.as_ref().is_some_and(|known| packer.changes(number, known, page)) {
             packer.page(number, (!is_zero).then_some(page));
         }
-        if self.is_on && !is_zero {
+        if !is_zero {
             if self.newer.len() >= GENERATION {
                 self.older = std::mem::take(&mut self.newer);
             }
@@ -80,17 +75,15 @@ mod tests {
     }
 
     #[test]
-    fn only_what_has_changed_is_sent_and_only_to_a_backup_that_understands_it() {
-        for (is_on, bytes) in [(true, [4104, 1, 20]), (false, [4104; 3])] {
-            let (mut sent, mut backup, mut other) = (SentPages::new(is_on), Pages::new(), [7; PAGE]);
-            other[100] = 8;
-            assert_eq!([[7; PAGE], [7; PAGE], other].map(|page| send(&mut sent, 5, &page, &mut backup)), bytes);
-        }
+    fn only_what_has_changed_is_sent() {
+        let (mut sent, mut backup, mut other) = (SentPages::default(), Pages::new(), [7; PAGE]);
+        other[100] = 8;
+        assert_eq!([[7; PAGE], [7; PAGE], other].map(|page| send(&mut sent, 5, &page, &mut backup)), [4104, 1, 20]);
     }
 
     #[test]
     fn its_memory_is_limited_and_keeps_the_pages_that_change_often() {
-        let (mut sent, mut packer) = (SentPages::new(true), Packer::default());
+        let (mut sent, mut packer) = (SentPages::default(), Packer::default());
         for number in 1..3 * GENERATION as u32 {
             sent.pack(number, &[1; PAGE], &mut Packer::default());
             sent.pack(0, &[1; PAGE], &mut packer);
@@ -101,7 +94,7 @@ mod tests {
 
     #[test]
     fn a_large_checkpoint_is_never_packed_as_a_whole() {
-        let (mut sent, read) = (SentPages::new(false), std::cell::Cell::new(0));
+        let (mut sent, read) = (SentPages::default(), std::cell::Cell::new(0));
         let pages = (1..=4096).inspect(|number| read.set(*number)).map(|number| (number, &[1; PAGE]));
         let mut chunks = sent.chunks(pages);
         let first = chunks.next().unwrap().len();
@@ -118,7 +111,7 @@ mod tests {
 
         #[test]
         fn the_backup_gets_every_page_right(steps in vec((0..3u32, vec((0..PAGE, 0..2 * PAGE, 0..3u8), 0..5)), 1..30)) {
-            let (mut sent, mut backup, mut memory) = (SentPages::new(true), Pages::new(), [[0; PAGE]; 3]);
+            let (mut sent, mut backup, mut memory) = (SentPages::default(), Pages::new(), [[0; PAGE]; 3]);
             for (number, writes) in steps {
                 let page = &mut memory[number as usize];
                 for (at, length, byte) in writes {

@@ -74,7 +74,7 @@ pub(super) enum Message {
     /// From the entry, before all others: this tunnel is to lead to the other host of the pair.
     Relay,
     /// The entry's first message: its address, and a random number. A router shows its VM's address and token, and a
-    /// carrier the first address of its block. Release 0.7 ignores an invitation.
+    /// carrier the first address of its block.
     Hello {
         address: Ipv4Addr,
         token: u64,

@@ -32,8 +32,6 @@ enum Violation {
     LostOutput,
     /// A host lacks entries that the machine log lacks, too.
     Gap,
-    /// A backup got early writes, although it lacks that feature.
-    UnknownFeature,
     /// A backup with checkpoints has to execute the guest for a switch, which its processor may not reproduce.
     ReplayAtSwitch,
     /// Something still waits, long after the last fault.
@@ -58,8 +56,6 @@ enum InjectedBug {
     LogNotSent,
     /// A backup gets a state whose earlier entries are not durable.
     StateBeforeDurable,
-    /// A backup without the feature does not wait for early writes.
-    JoinDuringEarlyWrites,
     /// The protocol learns of the guest's end at once.
     EndBeforeDurable,
     /// A survivor's gates do not wait for the machine log until the coordinator's first poll.
@@ -140,7 +136,6 @@ fn each_injected_bug_is_found() {
         (InjectedBug::ReportBeforeCheckpoint, Violation::ReplayAtSwitch),
         (InjectedBug::LogNotSent, Violation::Stuck),
         (InjectedBug::StateBeforeDurable, Violation::Gap),
-        (InjectedBug::JoinDuringEarlyWrites, Violation::UnknownFeature),
         (InjectedBug::EndBeforeDurable, Violation::LostOutput),
         (InjectedBug::GatesOpenAtTakeover, Violation::EarlyOutput),
         (InjectedBug::NoSnapshot, Violation::Contradiction),

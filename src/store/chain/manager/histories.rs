@@ -26,7 +26,7 @@ pub enum Verdict {
 struct Told {
     epoch: u64,
     standing: Standing,
-    /// `None`: the node is of an earlier release, or sees no need.
+    /// `None`: the node sees no need.
     lineage: Option<Lineage>,
 }
 

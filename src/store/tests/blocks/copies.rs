@@ -9,8 +9,8 @@ use lockstep_store::chain::window::Window;
 use super::disk::Disk;
 use super::{give, open_volume, options, version, write};
 
-/// Copies a volume as its nodes do, and returns the number of steps. `is_released`: the source is of release 0.2.
-pub fn copy(from: &StoredVolume, to: &StoredVolume, is_released: bool) -> u64 {
+/// Copies a volume as its nodes do, and returns the number of steps.
+pub fn copy(from: &StoredVolume, to: &StoredVolume) -> u64 {
     let (size, mut next, mut steps) = (to.size().unwrap() / BLOCK_BYTES, 0, 0);
     let mut window = Window::default();
     while next < size {
@@ -22,12 +22,9 @@ pub fn copy(from: &StoredVolume, to: &StoredVolume, is_released: bool) -> u64 {
         // Each round trip takes a millisecond.
         let window = window.on_fetch(steps * 1_000_000, first..first + count);
         let unwritten = |first| from.unwritten(first, View::Newest);
-        let piece = match is_released {
-            true => differing(first, &versions).map(|blocks| Message::Piece { snapshot, first, count, blocks }),
-            false => pieces::piece(window, snapshot, first, versions, differing, unwritten),
-        };
+        let piece = pieces::piece(window, snapshot, first, versions, differing, unwritten);
         let Ok(Message::Piece { count, blocks, .. }) = piece else { panic!("{piece:?}") };
-        assert!(is_released || blocks.iter().filter(|block| block.data.is_some()).count() <= window);
+        assert!(blocks.iter().filter(|block| block.data.is_some()).count() <= window);
         give(to, [Command::Install(blocks)]);
         (next, steps) = (next + count, steps + 1);
     }
@@ -55,10 +52,8 @@ fn a_copy_skips_what_neither_side_has_written() {
     let abandoned = 200_000;
     give(&returning, [block(9, abandoned), Command::Commit(version(9))]);
 
-    assert_eq!(copy(&source, &returning, false), 7);
-    assert_eq!(copy(&source, &new, true), BLOCKS / 256);
-    // What the released node has sent for the gaps costs no further steps.
-    assert_eq!(copy(&source, &new, false), 6);
+    assert_eq!(copy(&source, &returning), 7);
+    assert_eq!(copy(&source, &new), 6);
     for at in written.into_iter().chain([abandoned]) {
         let state = |volume: &StoredVolume| {
             (volume.versions(at..at + 1).unwrap(), volume.read(at * BLOCK_BYTES, 4096, View::Newest).unwrap())

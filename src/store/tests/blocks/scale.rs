@@ -160,7 +160,7 @@ fn costs(rows: u64) -> Vec<(&'static str, Growth, [u64; 4])> {
     {
         let (_directory, other, target) = meter.create(rows);
         for name in ["resync of a new node", "resync of a current node"] {
-            meter.measure(name, Growth::Linear, || copy(&volume, &target, false) + settle(&other, 0));
+            meter.measure(name, Growth::Linear, || copy(&volume, &target) + settle(&other, 0));
         }
         assert_eq!(target.read((rows - 1) * ROW_BYTES, BLOCK_BYTES as u32, View::Newest).unwrap(), data);
     }

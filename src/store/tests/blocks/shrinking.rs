@@ -72,11 +72,11 @@ fn discarded_blocks_give_their_space_back_also_on_a_node_that_was_away() {
     fill(&stores[0], "a", 24);
     stores[1].create_volume("a", 24 * MIB, 0).unwrap();
     let [present, away] = stores.each_ref().map(|store| open_volume(store, "a"));
-    assert_eq!(copy(&present, &away, false), 28, "a round trip for each MiB, once the window is open");
+    assert_eq!(copy(&present, &away), 28, "a round trip for each MiB, once the window is open");
     check(&stores[1], "a", 24);
 
     commit(&present, 25, Change::Clear { at: 2 * MIB, length: 22 * MIB, may_free: true });
-    assert_eq!(copy(&present, &away, false), 24);
+    assert_eq!(copy(&present, &away), 24);
     for (store, directory) in stores.iter().zip(&directories) {
         store.checkpoint().unwrap();
         store.look_for_room(0).unwrap();

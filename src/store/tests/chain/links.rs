@@ -13,9 +13,9 @@ const SECOND: u64 = 1_000_000_000;
 /// Links that lose everything from the first node to the second.
 type Cuts = Vec<(NodeId, NodeId)>;
 
-/// A chain with all its nodes, and no faults. Those in `released` run the previous release.
-pub fn whole(seed: u64, nodes: u64, released: &[NodeId]) -> World {
-    let mut world = World::without_faults(seed, nodes, released, seeds::is_repetition());
+/// A chain with all its nodes, and no faults.
+pub fn whole(seed: u64, nodes: u64) -> World {
+    let mut world = World::without_faults(seed, nodes, seeds::is_repetition());
     world.run_for(3 * nodes * SECOND);
     assert!(world.is_whole(), "seed {seed}");
     world
@@ -55,7 +55,7 @@ fn a_chain_keeps_the_largest_set_of_nodes_that_reach_each_other() {
         let is_cut = |(index, _): &(usize, _)| if seed < 63 { (seed + 1) >> index & 1 == 1 } else { random.one_in(5) };
         let cuts: Cuts = links.enumerate().filter(is_cut).map(|(_, link)| link).collect();
         let case = format!("seed {seed}, cuts {cuts:?}");
-        let mut world = whole(seed, nodes, &[]);
+        let mut world = whole(seed, nodes);
         cut(&mut world, &cuts);
         let (chains, largest) = (world.run_for(10 * SECOND), largest_set(nodes, &cuts));
         assert!(chains.iter().all(|chain| chain.copies() >= largest), "{case}: {:?}", texts(&chains));
@@ -69,7 +69,7 @@ fn a_chain_keeps_the_largest_set_of_nodes_that_reach_each_other() {
 #[test]
 fn of_two_members_that_lose_each_other_the_one_stays_that_reaches_the_third_node() {
     for seed in seeds!(12) {
-        let mut world = whole(seed, 3, &[]);
+        let mut world = whole(seed, 3);
         cut(&mut world, &vec![(1, 2), (2, 1)]);
         world.run_for(5 * SECOND);
         let kept = if world.register.member(1).is_some() { 1 } else { 2 };
@@ -77,33 +77,5 @@ fn of_two_members_that_lose_each_other_the_one_stays_that_reaches_the_third_node
         let chains = world.run_for(10 * SECOND);
         assert_eq!((world.register.copies(), world.register.member(kept)), (2, None), "seed {seed}: {chains:?}");
         mend(world, 3, &format!("seed {seed}"));
-    }
-}
-
-/// A node of the previous release still removes whom it does not hear, and tries to join every 30 seconds.
-#[test]
-fn a_chain_with_nodes_of_the_previous_release_keeps_two_of_three_copies() {
-    for seed in seeds!(18) {
-        // Node 3 reaches both others.
-        let released: &[NodeId] = [&[1][..], &[2], &[3], &[1, 2], &[1, 3], &[2, 3]][seed as usize % 6];
-        let case = format!("seed {seed}, released {released:?}");
-        let mut world = whole(seed, 3, released);
-        cut(&mut world, &vec![(1, 2), (2, 1)]);
-        // Two old nodes displace each other, whatever the third one does.
-        if released == [1, 2] {
-            world.run_for(20 * SECOND);
-            mend(world, 35, &case);
-            continue;
-        }
-        // If node 3 passes on no reports, nothing keeps an old node from removing the one that it does not hear. It
-        // takes that one's place when its own 30 seconds are over.
-        let may_dip = released.len() == 2 && released.contains(&3);
-        let chains = world.run_for(if may_dip { 45 } else { 10 } * SECOND);
-        assert!(may_dip || chains.iter().all(|chain| chain.copies() >= 2), "{case}: {:?}", texts(&chains));
-        assert!(world.register.copies() >= 2, "{case}: {:?}", texts(&chains));
-        let chains = world.run_for(35 * SECOND);
-        assert!(chains.iter().all(|chain| chain.copies() >= 2), "{case}: later {:?}", texts(&chains));
-        assert!(released != [3] || chains.is_empty(), "{case}: the chain flaps: {:?}", texts(&chains));
-        mend(world, 35, &case);
     }
 }

@@ -11,7 +11,7 @@ use seeds::seeds;
 
 use crate::history::Broken;
 use crate::links::whole;
-use crate::world::{ARBITER, World, Written};
+use crate::world::{ARBITER, Bug, World, Written};
 
 const SECOND: u64 = 1_000_000_000;
 /// Longer than any delay of a manager.
@@ -45,7 +45,7 @@ struct Cluster {
 impl Cluster {
     /// A whole chain under load.
     fn new(seed: u64, size: Size) -> Self {
-        let mut world = whole(seed, size.nodes, &[]);
+        let mut world = whole(seed, size.nodes);
         world.add_load();
         world.run_for(SECOND);
         let (off, isolated, separated) = Default::default();
@@ -126,9 +126,9 @@ impl Cluster {
 }
 
 /// Random faults, of which some stay. Returns the cluster when no proposal of a dead manager is under way any more.
-fn after_faults(seed: u64, size: Size, of_0_6: &[NodeId]) -> Cluster {
+fn after_faults(seed: u64, size: Size, bug: Bug) -> Cluster {
     let (mut cluster, mut random) = (Cluster::new(seed, size), Random::new(!seed));
-    cluster.world.of_0_6.extend(of_0_6);
+    cluster.world.bug = bug;
     (0..random.range(1, 7)).for_each(|_| cluster.fault(&mut random));
     cluster.repair_some(&mut random);
     cluster.run_for(SECOND);
@@ -141,12 +141,11 @@ fn a_volume_answers_whenever_a_current_copy_reaches_the_arbiters() {
     for size in [ONE_HOST, TWO_HOSTS, WITH_WITNESS, THREE_HOSTS, FIVE_HOSTS, FIVE_COPIES] {
         let (mut answered, mut waited) = (0, 0);
         for seed in seeds {
-            let of_0_6 = Vec::from_iter((seed % 4 == 3).then_some(seed / 4 % size.nodes + 1));
-            let mut cluster = after_faults(seed, size, &of_0_6);
+            let mut cluster = after_faults(seed, size, Bug::Nothing);
             let Cluster { world, off, isolated, separated, .. } = &cluster;
             let faults = format!("off {off:?}, isolated {isolated:?}, separated {separated:?}");
             let (case, copies) = (format!("seed {seed}, {size:?}, `{}`, {faults}", world.register), cluster.copies());
-            if copies.iter().any(|node| cluster.has_majority(*node) && !of_0_6.contains(node)) {
+            if copies.iter().any(|node| cluster.has_majority(*node)) {
                 assert!(cluster.answers(), "{case}");
                 answered += u64::from(seeds.is_fixed(seed));
             } else if copies.iter().all(|node| off.contains(node)) {
@@ -164,7 +163,7 @@ fn a_volume_answers_whenever_a_current_copy_reaches_the_arbiters() {
 fn the_checks_find_managers_that_wait_for_most_of_the_nodes() {
     for size in [TWO_HOSTS, WITH_WITNESS, FIVE_HOSTS] {
         let stalls = |seed| {
-            let mut cluster = after_faults(seed, size, &[1, 2, 3]);
+            let mut cluster = after_faults(seed, size, Bug::WaitsForMostNodes);
             cluster.copies().iter().any(|node| cluster.has_majority(*node)) && !cluster.answers()
         };
         assert!((0..300).any(stalls), "{size:?}");

@@ -22,7 +22,7 @@ fn expect(is_kept: bool, otherwise: &'static str) -> Outcome {
 /// A whole chain of two or three nodes under load, one of its nodes, and the others.
 fn loaded(seed: u64, bug: Bug) -> (World, NodeId, Vec<NodeId>) {
     let nodes = 2 + seed % 2;
-    let (mut world, old) = (whole(seed, nodes, &[]), 1 + seed / 2 % nodes);
+    let (mut world, old) = (whole(seed, nodes), 1 + seed / 2 % nodes);
     world.bug = bug;
     world.add_load();
     world.run_for(SECOND);

@@ -10,8 +10,8 @@ use crate::world::{ARBITER, Bug, Room, World, Written};
 const SECOND: u64 = 1_000_000_000;
 
 /// A whole chain under load, one of its nodes, and the two others.
-fn loaded(seed: u64, released: &[NodeId]) -> (World, NodeId, [NodeId; 2]) {
-    let mut world = whole(seed, 3, released);
+fn loaded(seed: u64) -> (World, NodeId, [NodeId; 2]) {
+    let mut world = whole(seed, 3);
     world.add_load();
     world.run_for(2 * SECOND);
     let [one, others @ ..] = [0, 1, 2].map(|step| (seed + step) % 3 + 1);
@@ -30,20 +30,16 @@ fn finish(mut world: World, seed: u64) {
 fn two_nodes_that_return_are_enough_and_the_third_brings_nothing_back() {
     let (seeds, mut third_was_newer) = (seeds!(36), 0);
     for seed in seeds {
-        let released = [(seed + seed / 4) % 3 + 1];
-        let (mut world, late, others) = loaded(seed, if seed % 4 == 3 { &released } else { &[] });
+        let (mut world, late, others) = loaded(seed);
         world.switch_off(late);
         others.iter().for_each(|node| world.cut_power(*node));
         let is_newer = others.iter().all(|node| world.last_record(*node) < world.last_record(late));
         third_was_newer += u64::from(is_newer && seeds.is_fixed(seed));
         others.iter().for_each(|node| world.switch_on(*node));
         world.run_for(13 * SECOND);
-        // A manager of release 0.2 may leave the volume to the late node. That loses nothing.
-        if seed % 4 != 3 || released == [late] {
-            assert_eq!((world.register.copies(), world.register.member(late)), (2, None), "seed {seed}");
-            let mut written = others.iter().map(|node| world.last_record(*node));
-            assert!(written.all(|last| last.epoch > world.last_record(late).epoch), "seed {seed}: no writes");
-        }
+        assert_eq!((world.register.copies(), world.register.member(late)), (2, None), "seed {seed}");
+        let mut written = others.iter().map(|node| world.last_record(*node));
+        assert!(written.all(|last| last.epoch > world.last_record(late).epoch), "seed {seed}: no writes");
         world.switch_on(late);
         finish(world, seed);
     }
@@ -55,7 +51,7 @@ fn two_nodes_that_return_are_enough_and_the_third_brings_nothing_back() {
 #[test]
 fn a_member_that_is_only_cut_off_keeps_the_volume_if_it_reaches_the_arbiter_and_else_answers_nothing_old() {
     for seed in seeds!(12) {
-        let ((mut world, alive, others), reaches_arbiter) = (loaded(seed, &[]), seed % 2 == 0);
+        let ((mut world, alive, others), reaches_arbiter) = (loaded(seed), seed % 2 == 0);
         for node in others {
             world.network.cut(alive, node);
             world.cut_power(node);
@@ -74,7 +70,7 @@ fn a_member_that_is_only_cut_off_keeps_the_volume_if_it_reaches_the_arbiter_and_
 #[test]
 fn a_volume_waits_while_only_old_copies_are_back() {
     for seed in seeds!(3) {
-        let (mut world, newest, others) = loaded(seed, &[]);
+        let (mut world, newest, others) = loaded(seed);
         others.iter().for_each(|node| world.cut_power(*node));
         world.run_for(6 * SECOND);
         world.cut_power(newest);
@@ -90,7 +86,7 @@ fn a_volume_waits_while_only_old_copies_are_back() {
 #[test]
 fn one_current_copy_is_enough_and_an_old_one_follows_it() {
     for seed in seeds!(3) {
-        let (mut world, old, [current, late]) = loaded(seed, &[]);
+        let (mut world, old, [current, late]) = loaded(seed);
         world.cut_power(old);
         world.run_for(4 * SECOND);
         world.cut_power(current);
@@ -108,7 +104,7 @@ fn one_current_copy_is_enough_and_an_old_one_follows_it() {
 
 /// Whether the volume answers if its head dies right after the start. `None`: no two disks have the same records.
 fn survives_the_new_head(seed: u64, bug: Bug) -> Option<bool> {
-    let (mut world, one, [second, third]) = loaded(seed, &[]);
+    let (mut world, one, [second, third]) = loaded(seed);
     world.bug = bug;
     (1..=3).for_each(|node| world.cut_power(node));
     let lasts = [one, second, third].map(|node| world.last_record(node));
@@ -138,7 +134,7 @@ fn equal_copies_start_together_so_that_the_head_may_die_again() {
 #[test]
 fn a_node_that_loses_records_after_its_report_does_not_count_as_an_equal_copy() {
     let breaks = |seed, bug| {
-        let (mut world, one, _) = loaded(seed, &[]);
+        let (mut world, one, _) = loaded(seed);
         world.bug = bug;
         (1..=3).for_each(|node| world.switch_off(node));
         (1..=3).for_each(|node| world.start(node));
@@ -159,7 +155,7 @@ fn a_node_that_loses_records_after_its_report_does_not_count_as_an_equal_copy() 
 
 /// Whether a series is written whole although all nodes lose their power meanwhile, or are full for a while.
 fn writes_a_series(seed: u64, are_full: bool, bug: Bug) -> bool {
-    let mut world = whole(seed, 3, &[]);
+    let mut world = whole(seed, 3);
     world.bug = bug;
     if are_full {
         (1..=3).for_each(|node| world.set_room(node, Room::Full));

@@ -43,7 +43,6 @@ fn a_chain_behaves_like_one_disk() {
         "a node is cut off from the others",
         "a cable between two nodes is cut",
         "a cable between two nodes is cut in one direction",
-        "some nodes run the previous release",
         "all nodes lose their power, and one its disk",
         "a connection breaks",
         "the network falls apart",

@@ -13,8 +13,8 @@ use crate::world::{Bug, Room, World, Written};
 const SECOND: u64 = 1_000_000_000;
 
 /// A chain of three with a client, and its head, middle or tail.
-fn in_use(seed: u64, released: &[NodeId], bug: Bug) -> (World, NodeId) {
-    let mut world = whole(seed, 3, released);
+fn in_use(seed: u64, bug: Bug) -> (World, NodeId) {
+    let mut world = whole(seed, 3);
     world.bug = bug;
     world.add_client(1);
     world.run_for(SECOND);
@@ -41,29 +41,16 @@ fn a_chain_with_sick_disks_behaves_like_one_disk() {
 #[test]
 fn writes_and_reads_go_on_without_a_member_whose_disk_hangs() {
     for seed in seeds!(12) {
-        let (mut world, hung) = in_use(seed, &[], Bug::Nothing);
+        let (mut world, hung) = in_use(seed, Bug::Nothing);
         world.hang_disk(hung, 30 * SECOND);
         assert_eq!(world.write_and_read(hung, 10 * SECOND), Written::Done, "seed {seed}");
         let chains = world.run_for(15 * SECOND);
         assert_eq!((chains.len(), world.register.copies()), (1, 2), "seed {seed}: {:?}", texts(&chains));
         world.run_for(15 * SECOND);
         mend(world, 3, &format!("seed {seed}"));
-        let (mut world, hung) = in_use(seed, &[], Bug::HungNodeAnswers);
+        let (mut world, hung) = in_use(seed, Bug::HungNodeAnswers);
         world.hang_disk(hung, 30 * SECOND);
         assert_eq!(world.write_and_read(hung, 20 * SECOND), Written::Waits, "seed {seed}");
-    }
-}
-
-#[test]
-fn nodes_of_the_previous_release_remove_a_member_whose_disk_hangs() {
-    for seed in seeds!(3) {
-        let hung = seed % 3 + 1;
-        let released: Vec<NodeId> = (1..=3).filter(|node| *node != hung).collect();
-        let (mut world, _) = in_use(seed, &released, Bug::Nothing);
-        world.hang_disk(hung, 15 * SECOND);
-        assert_eq!(world.write_and_read(hung, 10 * SECOND), Written::Done, "seed {seed}");
-        world.run_for(15 * SECOND);
-        mend(world, 35, &format!("seed {seed}"));
     }
 }
 
@@ -71,7 +58,7 @@ fn nodes_of_the_previous_release_remove_a_member_whose_disk_hangs() {
 fn a_disk_that_hangs_while_its_node_joins_does_not_stop_the_writes() {
     // The disk hangs before the node has noted its place, or at some step of the copy.
     for seed in seeds!(20) {
-        let (mut world, node) = in_use(seed, &[], Bug::Nothing);
+        let (mut world, node) = in_use(seed, Bug::Nothing);
         world.set_room(node, Room::Full);
         world.run_for(5 * SECOND);
         world.heal_disks();
@@ -90,7 +77,7 @@ fn a_disk_that_hangs_while_its_node_joins_does_not_stop_the_writes() {
 #[test]
 fn nobody_is_removed_while_all_disks_hang() {
     for seed in seeds!(6) {
-        let (mut world, _) = in_use(seed, &[], Bug::Nothing);
+        let (mut world, _) = in_use(seed, Bug::Nothing);
         (1..=3).for_each(|node| world.hang_disk(node, 15 * SECOND));
         assert_eq!(texts(&world.run_for(20 * SECOND)), [""; 0], "seed {seed}");
         mend(world, 3, &format!("seed {seed}"));
@@ -100,7 +87,7 @@ fn nobody_is_removed_while_all_disks_hang() {
 #[test]
 fn nobody_is_removed_whose_disk_recovers_a_moment_after_the_others() {
     for seed in 0..3 {
-        let (mut world, late) = in_use(seed, &[], Bug::Nothing);
+        let (mut world, late) = in_use(seed, Bug::Nothing);
         (1..=3).for_each(|node| world.hang_disk(node, 15 * SECOND + u64::from(node == late) * SECOND / 2));
         assert_eq!(texts(&world.run_for(20 * SECOND)), [""; 0], "seed {seed}");
     }
@@ -110,7 +97,7 @@ fn nobody_is_removed_whose_disk_recovers_a_moment_after_the_others() {
 fn a_member_whose_disk_is_slow_stays() {
     for seed in seeds!(6) {
         for (bug, stays) in [(Bug::Nothing, true), (Bug::PingsWait, false)] {
-            let (mut world, slow) = in_use(seed, &[], bug);
+            let (mut world, slow) = in_use(seed, bug);
             world.slow_disk(slow, 8 * SECOND);
             assert_eq!(world.run_for(10 * SECOND).is_empty(), stays, "seed {seed}, {bug:?}");
             mend(world, 10, &format!("seed {seed}, {bug:?}"));
@@ -121,7 +108,7 @@ fn a_member_whose_disk_is_slow_stays() {
 #[test]
 fn writes_fail_only_when_no_copy_has_room_and_full_nodes_return_when_they_have() {
     for seed in seeds!(12) {
-        let (mut world, first) = in_use(seed, &[], Bug::Nothing);
+        let (mut world, first) = in_use(seed, Bug::Nothing);
         let (second, third) = (first % 3 + 1, (first + 1) % 3 + 1);
         for (full, copies) in [(first, 2), (second, 1)] {
             world.set_room(full, Room::Full);
@@ -149,7 +136,7 @@ fn writes_fail_only_when_no_copy_has_room_and_full_nodes_return_when_they_have()
 fn disks_that_fill_up_together_keep_their_copies() {
     for seed in seeds!(6) {
         for (bug, copies) in [(Bug::Nothing, 3), (Bug::AnyRoomIsEnough, 1)] {
-            let (mut world, first) = in_use(seed, &[], bug);
+            let (mut world, first) = in_use(seed, bug);
             (1..=3).for_each(|node| world.set_room(node, Room::Little));
             for step in 0..3 {
                 world.set_room((first + step) % 3 + 1, Room::Full);

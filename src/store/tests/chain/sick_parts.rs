@@ -63,7 +63,7 @@ fn inject(world: &mut World, fault: Fault, (node, other): (NodeId, NodeId), writ
 
 /// A whole chain of three, and its writer.
 fn in_use(seed: u64, host: Option<NodeId>, bug: Bug) -> (World, NodeId) {
-    let mut world = whole(seed, 3, &[]);
+    let mut world = whole(seed, 3);
     world.bug = bug;
     world.watch_slowness();
     let writer = world.add_writer(host);

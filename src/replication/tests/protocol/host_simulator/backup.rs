@@ -77,7 +77,7 @@ impl Driver<'_> {
                 let link = self.env.links.len();
                 self.env.links.push(Link::default());
                 self.env.backlog.push_back(link);
-                self.host.attach(link, 1, self.env);
+                self.host.attach(link, 1);
                 return Some(Input::Connected);
             }
             Action::Send(envelope) => self.host.send(envelope, self.env),
@@ -85,12 +85,10 @@ impl Driver<'_> {
             Action::Load(state) | Action::Restore { rest: state, .. } => {
                 self.host.vcpu.guest = decode(&state);
                 self.env.note_if(self.host.vcpu.guest.entries > 1, "a backup joins");
-                self.check_feature(self.host.vcpu.guest.has_early_writes());
                 return Some(Input::Loaded);
             }
             Action::Replay { first, log, sent_at, .. } => {
                 let entries: Vec<Entry> = decode(&log);
-                self.check_feature(entries.contains(&Entry::Early));
                 if self.env.setup.config.takes_checkpoints {
                     self.role.executes |= entries.iter().any(|it| matches!(it, Entry::Output(_) | Entry::Write(_)));
                 }
@@ -115,10 +113,6 @@ impl Driver<'_> {
             | Action::Suspect(_) => {}
         }
         None
-    }
-
-    fn check_feature(&mut self, has_early_writes: bool) {
-        self.env.check(self.host.has_early_writes || !has_early_writes, Violation::UnknownFeature);
     }
 
     fn seal(&mut self) {

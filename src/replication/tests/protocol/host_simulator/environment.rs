@@ -23,8 +23,6 @@ pub struct Setup {
     pub makes_snapshots: bool,
     /// Without one, an idle guest logs nothing.
     pub has_timer: bool,
-    /// Some hosts lack early writes.
-    pub has_old_hosts: bool,
 }
 
 impl Setup {
@@ -37,7 +35,6 @@ impl Setup {
             pairing: if is_equal { Pairing::Equal } else { Pairing::Verified },
             makes_snapshots: random.one_in(2),
             has_timer: random.one_in(2),
-            has_old_hosts: random.one_in(5),
         };
         let config = Config { machine_log: None, takes_checkpoints: true, needs_transfer: true };
         if random.one_in(6) { Setup { config, pairing: Pairing::Checkpoints, ..setup } } else { setup }
@@ -73,7 +70,6 @@ pub struct Volume {
 #[derive(Default)]
 pub struct Link {
     pub inboxes: [VecDeque<Envelope>; 2],
-    pub has_early_writes: [bool; 2],
     pub is_closed: bool,
 }
 

@@ -66,8 +66,6 @@ pub struct Writer {
 
 pub struct Host {
     pub me: Identity,
-    pub has_early_writes: bool,
-    pub peer_has_early_writes: bool,
     /// The number of its link, and its side there.
     pub link: Option<(usize, usize)>,
     pub question: Option<Question>,
@@ -85,11 +83,9 @@ pub struct Host {
 }
 
 impl Host {
-    pub fn new(number: u64, has_early_writes: bool) -> Self {
+    pub fn new(number: u64) -> Self {
         Host {
             me: Identity::new("vm", number, "host", "cpu").unwrap(),
-            has_early_writes,
-            peer_has_early_writes: false,
             link: None,
             question: None,
             operations: VecDeque::new(),
@@ -117,9 +113,8 @@ impl Host {
         None
     }
 
-    pub fn attach(&mut self, link: usize, side: usize, env: &mut Environment) {
+    pub fn attach(&mut self, link: usize, side: usize) {
         self.link = Some((link, side));
-        env.links[link].has_early_writes[side] = self.has_early_writes;
     }
 
     pub fn send(&self, envelope: Envelope, env: &mut Environment) {
@@ -131,7 +126,6 @@ impl Host {
     pub fn receive(&mut self, env: &mut Environment) -> Option<Input> {
         let (link, side) = self.link?;
         let link = &mut env.links[link];
-        self.peer_has_early_writes = link.has_early_writes[1 - side];
         match link.inboxes[side].pop_front() {
             Some(envelope) => Some(Input::Received(envelope)),
             None => self.link.take_if(|_| link.is_closed).map(|_| Input::Disconnected),

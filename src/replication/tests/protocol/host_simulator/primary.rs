@@ -126,7 +126,7 @@ impl Driver<'_> {
         if self.host.link.is_none()
             && let Some(link) = self.env.backlog.pop_front()
         {
-            self.host.attach(link, 0, self.env);
+            self.host.attach(link, 0);
             self.feed(Input::Connected);
         }
     }
@@ -371,20 +371,17 @@ impl Driver<'_> {
     fn coordinate(&mut self) {
         loop {
             let PrimaryRole { protocol, coordinator, .. } = &mut *self.role;
-            let Host { vcpu, writer, has_early_writes, peer_has_early_writes, .. } = &mut *self.host;
-            let allows_early_writes = coordinator.allows_early_writes(protocol, *peer_has_early_writes);
-            vcpu.recording.allows_early_writes = allows_early_writes && *has_early_writes;
+            let Host { vcpu, writer, .. } = &mut *self.host;
+            vcpu.recording.allows_early_writes = coordinator.allows_early_writes(protocol);
             let seen = Observation {
                 stored: writer.reported.stored,
                 is_log_congested: writer.sent >= writer.reported.stored + LOG_WINDOW,
                 fenced_by: writer.reported.fenced_by,
-                has_early_writes: vcpu.guest.has_early_writes() && self.env.bug != InjectedBug::JoinDuringEarlyWrites,
-                allows_early_writes,
                 owes_checkpoint: self.env.setup.config.takes_checkpoints
                     && matches!(vcpu.recording.transfer, Capture::Taken(_)),
             };
             let Some(effect) = coordinator.poll(self.env.now, protocol, seen) else {
-                self.role.waits_for = coordinator.waits_for(self.env.now, seen);
+                self.role.waits_for = coordinator.waits_for(self.env.now);
                 break;
             };
             self.apply(effect);

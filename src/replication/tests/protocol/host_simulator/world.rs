@@ -2,7 +2,6 @@
 
 use lockstep_replication::backup::Backup;
 use lockstep_replication::common::Replica;
-use lockstep_replication::coordinator::Wait;
 use lockstep_replication::input::Input;
 use lockstep_replication::message::Operation;
 use lockstep_replication::phase::Phase;
@@ -43,10 +42,6 @@ impl Process {
 
     fn is_joining(&self) -> bool {
         matches!(self.phase(), Phase::Connecting | Phase::Loading | Phase::Receiving | Phase::Restoring | Phase::Ready)
-    }
-
-    fn waits_for(&self) -> Option<Wait> {
-        if let Role::Primary(role) = &self.role { role.waits_for } else { None }
     }
 
     fn feed(&mut self, input: Input, env: &mut Environment) {
@@ -139,7 +134,7 @@ impl World {
         let env = Environment::new(seed, bug, traces);
         env.trace(0, &env.setup);
         let mut world = World { env, processes, started, was_paused, may_be_lost, is_disk_dead, lacks_hosts };
-        world.start(false, |host, settings, env| Role::Primary(PrimaryRole::boot(host, settings, env).into()));
+        world.start(|host, settings, env| Role::Primary(PrimaryRole::boot(host, settings, env).into()));
         if world.env.random.one_in(6) {
             world.start_alone();
         }
@@ -161,9 +156,9 @@ impl World {
         world.env.outcome
     }
 
-    fn start(&mut self, is_old: bool, role: impl FnOnce(&mut Host, Settings, &Environment) -> Role) {
+    fn start(&mut self, role: impl FnOnce(&mut Host, Settings, &Environment) -> Role) {
         self.started += 1;
-        let mut host = Host::new(self.started, !is_old);
+        let mut host = Host::new(self.started);
         let machine_log = self.env.setup.config.machine_log;
         let method = if self.env.setup.config.takes_checkpoints { Method::ON_DEMAND } else { Method::Replay };
         let settings = Settings { machine_log, method, window_bytes: 128, ..Settings::default() };
@@ -192,7 +187,7 @@ impl World {
 
     fn restore(&mut self) {
         if self.can_restore() {
-            self.start(false, |host, settings, _| {
+            self.start(|host, settings, _| {
                 Role::Backup(BackupRole::new(Backup::successor(host.me.clone(), settings)).into())
             });
         }
@@ -228,8 +223,7 @@ impl World {
             && processes.iter().any(|it| matches!(it.phase(), Phase::Waiting | Phase::Unprotected))
             && !processes.iter().any(Process::is_joining)
         {
-            let is_old = env.setup.has_old_hosts && env.random.one_in(2);
-            self.start(is_old, |host, settings, _| {
+            self.start(|host, settings, _| {
                 Role::Backup(BackupRole::new(Backup::new(host.me.clone(), settings)).into())
             });
         }
@@ -336,9 +330,7 @@ impl World {
         self.processes.iter().any(|process| {
             let Vcpu { guest, is_live, recording, .. } = &process.host.vcpu;
             let is_done = recording.work.is_empty() && guest.stable == guest.writes.len();
-            // A paused guest takes no completions, so a backup without early writes waits for the operator.
-            let is_protected = process.phase() == Phase::Protected
-                || guest.is_paused && process.waits_for() == Some(Wait::EarlyWrites);
+            let is_protected = process.phase() == Phase::Protected;
             let runs = *is_live && !guest.has_exited;
             runs && is_protected && (is_done || guest.is_paused) && process.host.sent_outputs == guest.outputs.len()
         })

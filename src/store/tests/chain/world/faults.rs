@@ -18,7 +18,7 @@ impl World {
             return;
         }
         if std::mem::take(&mut node.is_wiped) {
-            if let Some(chain) = self.register.without_disk(id).filter(|_| !node.is_released) {
+            if let Some(chain) = self.register.without_disk(id) {
                 self.register = chain;
             }
             node.disk = Disk::new(blocks, self.register.epoch);
@@ -30,12 +30,10 @@ impl World {
             contents.since = 0;
         }
         let started = node.node.insert(Node::new(now, id, settings, contents));
-        if !node.is_released {
-            let is_trusting = matches!(self.bug, Bug::OldPlace | Bug::TrustsItsDisk);
-            started.keep_lineage(if is_trusting { 0 } else { self.register.epoch });
-            started.set_shared(ids.len() > 1);
-        }
-        node.managing = Some(Managing::new(id, now, ids, node.is_released));
+        let is_trusting = matches!(self.bug, Bug::OldPlace | Bug::TrustsItsDisk);
+        started.keep_lineage(if is_trusting { 0 } else { self.register.epoch });
+        started.set_shared(ids.len() > 1);
+        node.managing = Some(Managing::new(id, now, ids));
         let process = node.process;
         self.at(self.now, What::Tick(id, process));
     }
@@ -67,9 +65,6 @@ impl World {
             return;
         }
         let (one, other) = (self.random.range(1, NODES + 1), self.random.range(1, NODES + 1));
-        // Managers of the previous release may leave the volume to the node that restarts last, so it needs its disk.
-        let is_mixed = self.nodes.values().any(|node| node.is_released);
-        let lacks_disk = self.nodes.values().any(|node| node.is_wiped);
         match self.random.range(0, 20) {
             0..3 => {
                 self.fact("a node dies");
@@ -82,7 +77,7 @@ impl World {
                 self.kill(one, true);
                 self.kill(other, true);
             }
-            4 if self.random.one_in(3) && !(is_mixed && lacks_disk) => {
+            4 if self.random.one_in(3) => {
                 self.fact("all nodes lose their power");
                 for id in 1..=NODES {
                     self.kill(id, true);
@@ -157,7 +152,7 @@ impl World {
                 self.fact("a cable between two nodes is cut in one direction");
                 self.network.cut_one_way(one, other);
             }
-            17 if self.is_well() && !is_mixed => {
+            17 if self.is_well() => {
                 self.fact("all nodes lose their power, and one its disk");
                 self.say(|| format!("node {one}"));
                 for id in 1..=NODES {

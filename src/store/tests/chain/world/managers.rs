@@ -1,6 +1,6 @@
 //! The manager of each node, as the daemon runs it: it reports, hears the others, and changes the register.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::chain::lineage::{Doubt, Lineage};
@@ -9,19 +9,12 @@ use lockstep_store::chain::manager::{Manager, PATIENCE_NS, Proposal, Reason, Ver
 use lockstep_store::chain::node::{Standing, Status};
 use lockstep_store::marks::{Batching, Marks};
 
-use super::released::ReleasedManager;
 use super::{ARBITER, Bug, MS, What, World};
 use crate::network::Packet;
 
-#[allow(clippy::large_enum_variant, reason = "a world has only a few")]
-enum Kind {
-    Present(Manager),
-    Released(ReleasedManager),
-}
-
 /// What a node's process has besides its part of the chain.
 pub(super) struct Managing {
-    manager: Kind,
+    pub manager: Manager,
     /// A proposal is on its way to the arbiter.
     is_busy: bool,
     reported: Option<(Status, u64)>,
@@ -40,11 +33,8 @@ pub(super) struct Managing {
 }
 
 impl Managing {
-    pub fn new(me: NodeId, now: u64, nodes: Vec<NodeId>, is_released: bool) -> Self {
-        let manager = match is_released {
-            true => Kind::Released(ReleasedManager::new(now, nodes, PATIENCE_NS)),
-            false => Kind::Present(Manager::on_node(me, now, nodes, PATIENCE_NS)),
-        };
+    pub fn new(me: NodeId, now: u64, nodes: Vec<NodeId>) -> Self {
+        let manager = Manager::on_node(me, now, nodes, PATIENCE_NS);
         let (heard_at, reporters, marks) = Default::default();
         Managing {
             manager,
@@ -58,21 +48,6 @@ impl Managing {
             marks,
             marks_at: 0,
             doubt: None,
-        }
-    }
-
-    /// `None`: it is of the previous release.
-    pub fn present(&mut self) -> Option<&mut Manager> {
-        match &mut self.manager {
-            Kind::Present(manager) => Some(manager),
-            Kind::Released(_) => None,
-        }
-    }
-
-    pub fn set_spare_room(&mut self, nodes: &BTreeSet<NodeId>) {
-        match &mut self.manager {
-            Kind::Present(manager) => manager.set_spare_room(nodes),
-            Kind::Released(_) => {}
         }
     }
 }
@@ -94,56 +69,44 @@ impl World {
                 managing.marks.on_written();
             }
         }
-        let (chain, mut status, mut lineage) = (node.config(), node.status(now), None);
-        match &mut managing.manager {
-            Kind::Present(manager) => {
-                if reaches_arbiter {
-                    // A proposal arrives only with the arbiter, and so never without a fresh mark.
-                    if self.bug != Bug::IgnoresMark {
-                        manager.set_mark(self.mark);
-                    }
-                    self.choice.iter().for_each(|choice| manager.set_choice(choice));
-                }
-                if self.bug != Bug::StarvedNodeBlames {
-                    managing.detector.on_tick(now, 65 * MS);
-                    managing.detector.retain_suspects(&mut status.silent, &mut managing.late);
-                    manager.set_starved(managing.detector.is_starved(now));
-                }
-                lineage = manager.needs_lineage(chain, &status).then(|| node.lineage());
-                let reported = manager.report(now, chain, status.clone(), lineage.clone());
-                status = match (manager.verdict(chain), self.bug) {
-                    (Some(Verdict::Keep(_)), Bug::JoinsAnyChain) | (Some(Verdict::Discard), Bug::TrustsVersions) => {
-                        manager.report(now, chain, status, None)
-                    }
-                    (Some(Verdict::Discard), _) => return self.discard(id),
-                    _ => reported,
-                };
-                managing.doubt = manager.doubt(now, chain);
+        let (chain, mut status, manager) = (node.config(), node.status(now), &mut managing.manager);
+        if reaches_arbiter {
+            // A proposal arrives only with the arbiter, and so never without a fresh mark.
+            if self.bug != Bug::IgnoresMark {
+                manager.set_mark(self.mark);
             }
-            Kind::Released(manager) => manager.on_status(now, id, status.clone()),
+            self.choice.iter().for_each(|choice| manager.set_choice(choice));
         }
+        if self.bug != Bug::StarvedNodeBlames {
+            managing.detector.on_tick(now, 65 * MS);
+            managing.detector.retain_suspects(&mut status.silent, &mut managing.late);
+            manager.set_starved(managing.detector.is_starved(now));
+        }
+        let lineage = manager.needs_lineage(chain, &status).then(|| node.lineage());
+        let reported = manager.report(now, chain, status.clone(), lineage.clone());
+        status = match (manager.verdict(chain), self.bug) {
+            (Some(Verdict::Keep(_)), Bug::JoinsAnyChain) | (Some(Verdict::Discard), Bug::TrustsVersions) => {
+                manager.report(now, chain, status, None)
+            }
+            (Some(Verdict::Discard), _) => return self.discard(id),
+            _ => reported,
+        };
+        managing.doubt = manager.doubt(now, chain);
         managing.reporters.insert(id, simulated.process);
         let mut reporters = Vec::new();
-        let mut next_of = |mut proposal: Proposal| {
+        let next_of = |mut proposal: Proposal| {
             if self.bug == Bug::StartsAlone && !proposal.equal_copies().is_empty() {
                 proposal.config.members.truncate(1);
             }
             reporters.extend(proposal.equal_copies().into_iter().map(|node| (node, managing.reporters[&node])));
             proposal.config
         };
-        let next = match &mut managing.manager {
-            _ if managing.is_busy => None,
-            Kind::Present(manager) if self.of_0_6.contains(&id) => {
-                let answers =
-                    |node| node == id || managing.heard_at.get(&node).is_some_and(|at| now <= at + PATIENCE_NS);
-                let may_recover = chain.members.iter().all(|member| !member.complete || answers(member.node))
-                    || 2 * (1..=nodes).filter(|node| answers(*node)).count() as u64 > nodes;
-                let proposal = manager.decide(now, chain);
-                proposal.filter(|it| may_recover || !matches!(it.reason, Reason::Recovered(_))).map(&mut next_of)
-            }
-            Kind::Present(manager) => manager.decide(now, chain).map(next_of),
-            Kind::Released(manager) => manager.propose(now, chain),
-        };
+        let answers = |node| node == id || managing.heard_at.get(&node).is_some_and(|at| now <= at + PATIENCE_NS);
+        let may_recover = self.bug != Bug::WaitsForMostNodes
+            || chain.members.iter().all(|member| !member.complete || answers(member.node))
+            || 2 * (1..=nodes).filter(|node| answers(*node)).count() as u64 > nodes;
+        let proposal = if managing.is_busy { None } else { manager.decide(now, chain) };
+        let next = proposal.filter(|it| may_recover || !matches!(it.reason, Reason::Recovered(_))).map(next_of);
         managing.is_busy |= next.is_some();
         let is_known = managing.reported.as_ref().is_some_and(|(old, at)| {
             (old.epoch, old.standing, &old.silent) == (status.epoch, status.standing, &status.silent)
@@ -196,19 +159,17 @@ impl World {
         let simulated = self.nodes.get_mut(&id).unwrap();
         let (Some(node), Some(managing)) = (&simulated.node, &mut simulated.managing) else { return };
         managing.heard_at.insert(origin, now);
-        match &mut managing.manager {
-            Kind::Released(manager) => manager.on_status(now, origin, status),
-            Kind::Present(manager) if sender != origin => manager.on_relayed(now, origin, status),
-            Kind::Present(manager) => {
-                managing.reporters.insert(origin, process);
-                if matches!(status.standing, Standing::Entering { .. }) && status.epoch == node.config().epoch {
-                    managing.detector.on_answer(now, origin);
-                }
-                manager.on_report(now, origin, status.clone(), lineage);
-                for other in manager.relays(node.config(), origin) {
-                    self.send(id, other, Packet::Status(origin, Box::new((status.clone(), None))));
-                }
-            }
+        let manager = &mut managing.manager;
+        if sender != origin {
+            return manager.on_relayed(now, origin, status);
+        }
+        managing.reporters.insert(origin, process);
+        if matches!(status.standing, Standing::Entering { .. }) && status.epoch == node.config().epoch {
+            managing.detector.on_answer(now, origin);
+        }
+        manager.on_report(now, origin, status.clone(), lineage);
+        for other in manager.relays(node.config(), origin) {
+            self.send(id, other, Packet::Status(origin, Box::new((status.clone(), None))));
         }
     }
 }

@@ -5,7 +5,6 @@ mod faults;
 mod images;
 mod managers;
 mod power;
-mod released;
 mod sickness;
 mod slowness;
 
@@ -81,6 +80,8 @@ pub enum Bug {
     TrustsVersions,
     /// After a power failure, a volume starts with one member.
     StartsAlone,
+    /// Without all copies, a manager starts a volume only if most nodes answer.
+    WaitsForMostNodes,
     /// Nodes start a volume together although one has restarted since it has reported an equal copy.
     OldEquality,
     /// A client talks to each node only directly.
@@ -109,15 +110,13 @@ const MS: u64 = 1_000_000;
 const CALM: u64 = 12_000 * MS;
 /// So long after the faults, whatever was under way has arrived.
 const SETTLING: u64 = 5_000 * MS;
-/// So long after the faults, the chain is whole. A manager of the previous release keeps a node out for 30 seconds.
+/// So long after the faults, the chain is whole.
 const RECOVERY: u64 = 48_000 * MS;
 
 struct SimulatedNode {
     /// `None`: the process has ended.
     node: Option<Node>,
     managing: Option<Managing>,
-    /// Whether it runs the previous release.
-    is_released: bool,
     disk: Disk,
     sickness: Sickness,
     /// Its next process finds an empty disk.
@@ -152,8 +151,6 @@ enum What {
 pub struct World {
     now: u64,
     pub bug: Bug,
-    /// The nodes whose managers follow release 0.6: without a copy, they start a volume only if most nodes answer.
-    pub of_0_6: BTreeSet<NodeId>,
     trace: bool,
     random: Random,
     queue: BinaryHeap<Reverse<(u64, u64)>>,
@@ -186,14 +183,9 @@ pub struct World {
 }
 
 impl World {
-    /// A schedule with random faults. In every fourth one, some nodes run the previous release.
+    /// A schedule with random faults.
     pub fn new(seed: u64, bug: Bug, trace: bool) -> Self {
-        let mut random = Random::new(!seed);
-        let released: Vec<NodeId> = (1..=NODES).filter(|_| seed % 4 == 3 && random.one_in(2)).collect();
-        let mut world = World { bug, ..Self::without_faults(seed, NODES, &released, trace) };
-        if !released.is_empty() {
-            world.fact("some nodes run the previous release");
-        }
+        let mut world = World { bug, ..Self::without_faults(seed, NODES, trace) };
         for _ in 0..world.random.range(1, 4) {
             world.add_client(1);
         }
@@ -202,15 +194,14 @@ impl World {
         world
     }
 
-    /// So many nodes, without clients. Those in `released` run the previous release.
-    pub fn without_faults(seed: u64, nodes: u64, released: &[NodeId], trace: bool) -> Self {
+    /// So many nodes, without clients.
+    pub fn without_faults(seed: u64, nodes: u64, trace: bool) -> Self {
         let mut random = Random::new(seed);
         let delay_ns = [MS, 5 * MS, 40 * MS][random.range(0, 3) as usize];
         let workload = Workload::new(&mut random);
         let mut world = World {
             now: 0,
             bug: Bug::Nothing,
-            of_0_6: BTreeSet::new(),
             trace,
             random,
             queue: BinaryHeap::new(),
@@ -238,7 +229,6 @@ impl World {
             let node = SimulatedNode {
                 node: None,
                 managing: None,
-                is_released: released.contains(&id),
                 disk: Disk::new(BLOCKS, 0),
                 sickness: Sickness::default(),
                 is_wiped: false,
@@ -606,33 +596,22 @@ impl World {
             }
             Action::Fetch { .. } | Action::Copy { .. } if self.nodes[&id].sickness.hangs(self.now) => {}
             Action::Fetch { to, epoch, snapshot, blocks } => {
-                let SimulatedNode { disk, is_released, .. } = &self.nodes[&id];
+                let disk = &self.nodes[&id].disk;
                 let (first, versions) = (blocks.start, disk.versions(blocks));
                 let unwritten = |first| disk.unwritten(first, View::Newest).ok_or(());
-                let message = match is_released {
-                    true => Message::Fetch { snapshot, first, versions },
-                    false => pieces::fetch(snapshot, first, versions, unwritten).unwrap(),
-                };
+                let message = pieces::fetch(snapshot, first, versions, unwritten).unwrap();
                 self.send(id, to, Packet::Chain(Envelope { from: id, epoch, message }));
             }
             Action::Copy { to, epoch, snapshot, first, versions } => {
                 let only_newer = self.bug == Bug::NewerIsBetter;
                 let view = snapshot.map_or(View::Newest, View::Snapshot);
-                let (SimulatedNode { disk, is_released, .. }, asked) = (&self.nodes[&id], versions.len() as u64);
+                let (disk, asked) = (&self.nodes[&id].disk, versions.len() as u64);
                 let differing = |first, versions: &[_]| disk.differing(first, versions, view, only_newer).ok_or(());
                 let unwritten = |first| match self.bug {
                     Bug::GapOfOneSide => Ok(disk.newest().len() as u64 - first),
                     _ => disk.unwritten(first, view).ok_or(()),
                 };
-                let message = match is_released {
-                    true => differing(first, &versions).map(|blocks| Message::Piece {
-                        snapshot,
-                        first,
-                        count: asked,
-                        blocks,
-                    }),
-                    false => pieces::piece(0, snapshot, first, versions, differing, unwritten),
-                };
+                let message = pieces::piece(0, snapshot, first, versions, differing, unwritten);
                 let Ok(message) = message else { return };
                 if matches!(message, Message::Piece { count, .. } if count > asked) {
                     self.fact("a copy skips unwritten blocks");

@@ -125,21 +125,19 @@ impl World {
         }
     }
 
-    /// Does what the daemon does at each tick. The previous release only knows whether its own disk is full.
+    /// Does what the daemon does at each tick.
     pub(super) fn watch_disk(&mut self, id: NodeId) {
         let is_enough = |room| room == Room::Spare || (room == Room::Little && self.bug == Bug::AnyRoomIsEnough);
-        let spare = self.nodes.iter().filter(|(_, node)| !node.is_released && is_enough(node.sickness.room));
+        let spare = self.nodes.iter().filter(|(_, node)| is_enough(node.sickness.room));
         let spare: BTreeSet<NodeId> = spare.map(|(id, _)| *id).collect();
         let simulated = self.nodes.get_mut(&id).unwrap();
         let (Some(node), Some(managing)) = (&mut simulated.node, &mut simulated.managing) else { return };
         let sickness = &mut simulated.sickness;
-        if !simulated.is_released {
-            let is_late = self.now >= sickness.hung.start + NOTICED;
-            sickness.is_noticed = sickness.hangs(self.now) && is_late && self.bug != Bug::HungNodeAnswers;
-            node.set_disk_works(!sickness.is_noticed);
-            node.set_spare_room(&spare);
-            managing.set_spare_room(&spare);
-        }
+        let is_late = self.now >= sickness.hung.start + NOTICED;
+        sickness.is_noticed = sickness.hangs(self.now) && is_late && self.bug != Bug::HungNodeAnswers;
+        node.set_disk_works(!sickness.is_noticed);
+        node.set_spare_room(&spare);
+        managing.manager.set_spare_room(&spare);
         let (is_full, is_noticed) = (sickness.room == Room::Full, sickness.is_noticed);
         if node.status(0).is_full != is_full {
             self.node_on(id, Input::Storage(Event::Full(is_full)));

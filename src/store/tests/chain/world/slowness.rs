@@ -127,7 +127,7 @@ impl World {
     /// `None`: the node does not run, or has none.
     fn judge(&mut self, id: NodeId) -> Option<&mut Judge> {
         let (node, peers) = (&self.nodes[&id], self.nodes.keys().copied().filter(|peer| *peer != id));
-        let slowness = self.slowness.as_mut().filter(|_| node.node.is_some() && !node.is_released)?;
+        let slowness = self.slowness.as_mut().filter(|_| node.node.is_some())?;
         Some(slowness.judges.entry((id, node.process)).or_insert_with(|| {
             let mut judge = Judge::default();
             judge.set_peers(&Vec::from_iter(peers));
@@ -214,7 +214,7 @@ impl World {
         let is_outside = self.register.member(id).is_none();
         let is_blind = self.bug == Bug::JudgedByPings || (self.bug == Bug::NoProbation && is_outside);
         let (culprits, has_writer) = (self.culprits(), self.network.hosts.values().any(|host| *host == id));
-        let manager = self.nodes.get_mut(&id).unwrap().managing.as_mut().and_then(|managing| managing.present());
+        let manager = self.nodes.get_mut(&id).unwrap().managing.as_mut().map(|managing| &mut managing.manager);
         if let Some(manager) = manager.filter(|_| self.network.works(id, ARBITER)) {
             manager.set_culprits(if is_blind { Vec::new() } else { culprits }, has_writer);
         }
@@ -233,7 +233,7 @@ impl World {
                 let now = self.clock(to);
                 self.judge(to).into_iter().for_each(|judge| judge.on_wait(now));
                 let managing = self.nodes.get_mut(&to).unwrap().managing.as_mut();
-                managing.and_then(|managing| managing.present()).into_iter().for_each(|manager| manager.on_wait(now));
+                managing.into_iter().for_each(|managing| managing.manager.on_wait(now));
             }
             Packet::Status(..) => {
                 let now = self.clock(to);
