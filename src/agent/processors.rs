@@ -8,7 +8,7 @@ use lockstep_cluster::records::Host;
 use lockstep_cluster::scheduling::processors::{all_know_any_cpu, are_mixed};
 use lockstep_cluster::state::View;
 use lockstep_hypervisor::console_port::Port;
-use lockstep_hypervisor::status::details::PairStatus;
+use lockstep_hypervisor::status::PairStatus;
 use lockstep_spec::Spec;
 use lockstep_store::catalogue::Known;
 use lockstep_store::link;
@@ -26,8 +26,8 @@ impl Driver {
     /// What guests need of other hosts, as far as the replicas at these console ports answer. Both are by VM.
     pub(super) async fn needs(consoles: BTreeMap<String, String>) -> BTreeMap<String, PairStatus> {
         let ask = async |(vm, control): (String, String)| {
-            let (_, details) = Port::of(&vm, &control).details(ANSWER_TIMEOUT).await.ok()?;
-            Some((vm, details.pair))
+            let status = Port::of(&vm, &control).status(ANSWER_TIMEOUT).await.ok()?;
+            Some((vm, status.pair))
         };
         join_all(consoles.into_iter().map(ask)).await.into_iter().flatten().collect()
     }

@@ -26,7 +26,7 @@ pub fn write_stress_image(path: &Path) -> anyhow::Result<()> {
     let mut tree = Tree::default();
     let program = Node::file(include_bytes!(env!("LOCKSTEP_STRESS_ELF")).to_vec());
     tree.insert(Path::new("stress"), Node { permissions: 0o755, ..program });
-    cache::write(&tree, path)
+    cache::write(&tree, path, false)
 }
 
 /// An application of the built-in guest.

@@ -55,8 +55,8 @@ pub async fn ask(view: &View) -> BTreeMap<String, BootedBy> {
 async fn ask_replicas(vm: &Vm) -> Option<BootedBy> {
     let (runner, mut unknown) = (vm.runner()?, BootedBy::Unreachable);
     for replica in [runner].into_iter().chain(vm.sides.iter().filter(|side| side.protected && *side != runner)) {
-        let answer = replica.port().details(PATIENCE).await.ok();
-        match answer.map(|(_, details)| details.kernel) {
+        let answer = replica.port().status(PATIENCE).await.ok();
+        match answer.map(|status| status.kernel) {
             Some(Some(Kernel { is_ours, version })) => {
                 return is_ours.then(|| version.map_or(BootedBy::Before06, BootedBy::Version));
             }

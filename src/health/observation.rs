@@ -13,9 +13,9 @@ use lockstep_cluster::state::log_copies::NewCopies;
 use lockstep_cluster::state::replica_status::Figures;
 use lockstep_cluster::state::{View, addresses, replica_status};
 use lockstep_hypervisor::status::address::AddressFault;
-use lockstep_hypervisor::status::details::{Description, Details, PairStatus, SafeModeCause, SnapshotStatus};
 use lockstep_hypervisor::status::services::ServiceStatus;
 use lockstep_hypervisor::status::space::{GuestMemory, VolumeInodes};
+use lockstep_hypervisor::status::{Description, PairStatus, SafeModeCause, SnapshotStatus, Status};
 use lockstep_operations::volumes::histories::Copies;
 use lockstep_store::catalogue::{Catalogue, CatalogueError, Known, VolumeRecord};
 use lockstep_store::chain::config::NodeId;
@@ -118,7 +118,7 @@ impl Observation {
     /// Asks the replicas in `view`, and nobody else.
     pub async fn of_replicas(view: Arc<View>) -> Observation {
         let figures = replica_status::ask(&view, PATIENCE).await;
-        let (stalls, lagging, services, addresses, details) = tokio::join!(
+        let (stalls, lagging, services, addresses, runners) = tokio::join!(
             progress::watch(&view, &figures, PATIENCE),
             log_lag::watch(&view, &figures, PATIENCE),
             services::ask(&view, &figures, PATIENCE),
@@ -130,18 +130,18 @@ impl Observation {
             figures,
             stalls,
             lagging,
-            safe_modes: details.iter().filter_map(|(vm, it)| Some((vm.clone(), it.safe_mode.clone()?))).collect(),
+            safe_modes: runners.iter().filter_map(|(vm, it)| Some((vm.clone(), it.safe_mode_cause.clone()?))).collect(),
             services,
             addresses,
-            address_faults: details
+            address_faults: runners
                 .iter()
                 .filter_map(|(vm, it)| Some((vm.clone(), it.address_fault.clone()?)))
                 .collect(),
-            snapshots: details.iter().filter_map(|(vm, it)| Some((vm.clone(), it.snapshots.clone()?))).collect(),
-            memories: details.iter().filter_map(|(vm, it)| Some((vm.clone(), it.guest_memory.clone()?))).collect(),
-            inodes: details.iter().map(|(vm, it)| (vm.clone(), it.volume_inodes.clone())).collect(),
-            descriptions: details.iter().map(|(vm, it)| (vm.clone(), description(it))).collect(),
-            pairs: details.into_iter().map(|(vm, it)| (vm, it.pair)).collect(),
+            snapshots: runners.iter().filter_map(|(vm, it)| Some((vm.clone(), it.snapshots.clone()?))).collect(),
+            memories: runners.iter().filter_map(|(vm, it)| Some((vm.clone(), it.guest_memory.clone()?))).collect(),
+            inodes: runners.iter().map(|(vm, it)| (vm.clone(), it.volume_inodes.clone())).collect(),
+            descriptions: runners.iter().map(|(vm, it)| (vm.clone(), it.description.clone())).collect(),
+            pairs: runners.into_iter().map(|(vm, it)| (vm, it.pair)).collect(),
             ..Observation::default()
         }
     }
@@ -214,12 +214,6 @@ impl Observation {
     }
 }
 
-fn description(details: &Details) -> Description {
-    // Replicas up to 0.6 have the time only in the names of their files.
-    let boot_time_ns = details.description.boot_time_ns.or(details.storing.map(|it| it.boot).filter(|ns| *ns > 0));
-    Description { boot_time_ns, ..details.description.clone() }
-}
-
 /// Runs the questions at once, and collects the answers of those that get one.
 async fn all<K: Ord + Send + 'static, V: Send + 'static>(
     questions: impl IntoIterator<Item = impl Future<Output = Option<(K, V)>> + Send + 'static>,
@@ -228,12 +222,12 @@ async fn all<K: Ord + Send + 'static, V: Send + 'static>(
     asking.join_all().await.into_iter().flatten().collect()
 }
 
-/// The details of the replicas that run VMs, by VM.
-async fn ask_runners(view: &View, figures: &Figures) -> BTreeMap<String, Details> {
+/// The status of each of the replicas that run VMs, by VM.
+async fn ask_runners(view: &View, figures: &Figures) -> BTreeMap<String, Status> {
     let questions = view.vms.iter().filter_map(|(name, vm)| {
         let runner = vm.runner().filter(|runner| replica_status::status_of(figures, runner).is_some())?;
         let (name, runner) = (name.clone(), runner.clone());
-        Some(async move { Some((name, runner.port().details(PATIENCE).await.ok()?.1)) })
+        Some(async move { Some((name, runner.port().status(PATIENCE).await.ok()?)) })
     });
     all(Vec::from_iter(questions)).await
 }

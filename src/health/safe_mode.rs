@@ -1,7 +1,7 @@
 //! Finds out why VMs run in safe mode, and what would end that.
 
 use lockstep_cluster::state::safe_mode;
-use lockstep_hypervisor::status::details::SafeModeCause;
+use lockstep_hypervisor::status::SafeModeCause;
 
 use super::finding::Problem;
 

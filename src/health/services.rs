@@ -25,7 +25,7 @@ pub(super) async fn ask(view: &View, figures: &Figures, timeout: Duration) -> BT
     let questions = view.vms.iter().map(async |(name, vm)| {
         let runner = vm.runner().filter(|runner| status_of(figures, runner).is_some())?;
         program(vm).filter(|program| !program.containers.is_empty())?;
-        Some((name.clone(), runner.port().details(timeout).await.ok()?.1.services))
+        Some((name.clone(), runner.port().status(timeout).await.ok()?.services))
     });
     futures_util::future::join_all(Vec::from_iter(questions)).await.into_iter().flatten().collect()
 }

@@ -1,6 +1,6 @@
 //! Finds the VMs whose machine logs cannot be shortened.
 
-use lockstep_hypervisor::status::details::SnapshotStatus;
+use lockstep_hypervisor::status::SnapshotStatus;
 
 use super::finding::Problem;
 

@@ -8,11 +8,11 @@ use lockstep_cluster::local_system::report::{Disk, DiskFault, Failure, HostRepor
 use lockstep_cluster::records::placement::Placement;
 use lockstep_cluster::records::{Host, Replica};
 use lockstep_cluster::state::{HostView, Versioned, View, Vm};
-use lockstep_hypervisor::status::details::{SafeModeCause, SnapshotStatus};
 use lockstep_hypervisor::status::services::ServiceStatus;
 use lockstep_hypervisor::status::{
     ArbiterStatus, GuestState, Health, LogKindStatus, LogNodeStatus, LogStatus, Role, Status,
 };
+use lockstep_hypervisor::status::{SafeModeCause, SnapshotStatus};
 use lockstep_replication::phase::Phase;
 use lockstep_spec::{Guest, Log, Spec};
 use lockstep_store::catalogue::{NodeRecord, Owner};

@@ -31,7 +31,7 @@ impl ConsoleOutput {
         position: u64,
     ) -> anyhow::Result<(Self, Vec<Piece>)> {
         let mut client =
-            Client::start_for(vm, Options { hosts, start: Start::At(position), ..Options::new(Vec::<String>::new()) })?;
+            Client::start(vm, Options { hosts, start: Start::At(position), ..Options::new(Vec::<String>::new()) })?;
         let (mut position, end) = loop {
             match client.next().await.ok_or(ClientError::Closed)?.what {
                 What::Attached { position, end, .. } => break (position, end),

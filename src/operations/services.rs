@@ -80,7 +80,7 @@ fn program(vm: &Vm) -> Program {
 async fn ask(vm: &Vm, timeout: Duration) -> Vec<ServiceStatus> {
     let skipped = Vec::from_iter(program(vm).skipped_at_boot().map(|container| container.name.clone()));
     let Some(runner) = vm.runner().filter(|_| !skipped.is_empty()) else { return Vec::new() };
-    let all = runner.port().details(timeout).await.map(|(_, details)| details.services);
+    let all = runner.port().status(timeout).await.map(|status| status.services);
     all.unwrap_or_default().into_iter().filter(|service| skipped.contains(&service.name)).collect()
 }
 

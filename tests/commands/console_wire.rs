@@ -25,7 +25,7 @@ struct Screen {
 impl Screen {
     async fn attach(addresses: [&str; 2]) -> Screen {
         let options = Options { first_attach: None, ..Options::new(addresses) };
-        let client = Client::start(options).unwrap();
+        let client = Client::start(None, options).unwrap();
         Screen { client, seen: Vec::new(), generations: Vec::new(), ended: None }
     }
 
@@ -136,7 +136,7 @@ async fn a_waiting_host_attaches_its_callers_the_moment_it_goes_live() {
     // Another connection attempt would only come after this time, so the test would hang.
     options.timing.retry_min = Duration::from_secs(3600);
     options.timing.retry_max = Duration::from_secs(3600);
-    let mut client = Client::start(options).unwrap();
+    let mut client = Client::start(None, options).unwrap();
     assert!(matches!(client.next().await.unwrap().what, What::Waiting { role: Role::Backup, .. }));
     host.console.go_live(3, Protection::Unprotected);
     host.console.output(0, b"hello");
@@ -195,7 +195,7 @@ async fn no_byte_leaves_before_it_is_released_and_input_is_safe_no_earlier() {
 async fn a_host_of_two_names_is_attached_once() {
     let host = Host::start("a");
     let names = [host.address(), host.address().replace("127.0.0.1", "localhost")];
-    let mut client = Client::start(Options::new(names)).unwrap();
+    let mut client = Client::start(None, Options::new(names)).unwrap();
     let mut waiting = 0;
     while waiting < 2 {
         waiting += usize::from(matches!(client.next().await.unwrap().what, What::Waiting { .. }));

@@ -5,8 +5,8 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use lockstep_hypervisor::disk::faults::Dice;
 use lockstep_hypervisor::execution::Disk;
+use lockstep_kernels::random::Random;
 use lockstep_machine::machine::blocks::{Completion, Operation, Outcome, Request};
 use lockstep_replication::output_gate::Protection;
 
@@ -57,15 +57,15 @@ fn a_disk_that_fails_now_and_then_holds_what_was_written_and_nothing_else() {
         let settings = format!(",cache=writeback,faults=seed:{seed}+errors:0.1+full:0.1+short:0.3+volatile");
         let disk = Host::open(&path, &settings).unwrap();
         disk.port.go_live(1, Protection::Unprotected).unwrap();
-        let mut dice = Dice::new(seed);
+        let mut random = Random::new(seed);
         // The possible contents of each sector: the newest successful write and the failed writes after it.
         let mut may_hold = vec![vec![0u8]; 16];
         let mut failed = 0;
         for id in 0..800 {
-            let sector = dice.below(16);
+            let sector = random.below(16);
             let may_hold = &mut may_hold[sector as usize];
             let byte = id as u8;
-            match dice.below(3) {
+            match random.below(3) {
                 0 => match ask(&disk, id, write(sector, byte)) {
                     Outcome::Done => *may_hold = vec![byte],
                     outcome => {

@@ -236,7 +236,7 @@ fn a_damaged_newest_stamp_is_not_passed_over() {
     assert_eq!(disk.wait().len(), 1);
     drop(disk);
     std::fs::write(directory.path().join("a.img.lockstep.1"), "{}").unwrap();
-    let open = |settings: &str| DiskPort::open_for(&spec(&path, settings), Owner::Pair("vm"));
+    let open = |settings: &str| DiskPort::open(&spec(&path, settings), Owner::Pair("vm"), &|_| false);
     assert!(open(SHARED).is_err());
     drop(open(&format!("{SHARED},force")).unwrap());
     drop(open(SHARED).unwrap());

@@ -19,7 +19,7 @@ const SEPARATE: &str = ",mode=separate";
 const SHARED: &str = ",cache=writeback";
 
 fn alone(path: &Path, settings: &str) -> Result<std::sync::Arc<DiskPort>, DiskError> {
-    DiskPort::open_for(&spec(path, settings), Owner::Alone("vm"))
+    DiskPort::open(&spec(path, settings), Owner::Alone("vm"), &|_| false)
 }
 
 fn write(host: &Host, id: u64) {
@@ -31,7 +31,7 @@ fn write(host: &Host, id: u64) {
 fn one_image_has_one_vm() {
     let directory = host::directory();
     let path = host::image(directory.path(), "a.img", 64);
-    let other = |settings| DiskPort::open_for(&spec(&path, settings), Owner::Pair("other"));
+    let other = |settings| DiskPort::open(&spec(&path, settings), Owner::Pair("other"), &|_| false);
     let in_use = |result: Result<_, _>| matches!(result.map(drop), Err(DiskError::InUse { .. }));
     let primary = Host::open(&path, SHARED).unwrap();
     let backup = Host::open(&path, SHARED).unwrap();
@@ -79,11 +79,11 @@ fn a_stale_image_is_refused() {
     drop(again);
     Host::open(&path, ",mode=separate,force").unwrap().port.check_generation(Some(5)).unwrap();
     // Generations are counted for each VM.
-    let other = DiskPort::open_for(&spec(&path, SEPARATE), Owner::Pair("other")).unwrap();
+    let other = DiskPort::open(&spec(&path, SEPARATE), Owner::Pair("other"), &|_| false).unwrap();
     other.check_generation(Some(1)).unwrap();
     other.go_live(2, Unprotected).unwrap();
     drop(other);
-    let other = DiskPort::open_for(&spec(&path, SEPARATE), Owner::Pair("other")).unwrap();
+    let other = DiskPort::open(&spec(&path, SEPARATE), Owner::Pair("other"), &|_| false).unwrap();
     assert!(matches!(other.check_generation(Some(3)), Err(DiskError::Stale { image: 2, vm: 3, .. })));
 }
 

@@ -16,6 +16,7 @@ use lockstep_hypervisor::host::vcpu_thread::VcpuThread;
 use lockstep_hypervisor::migration::precopy::Still;
 use lockstep_hypervisor::migration::target::Target;
 use lockstep_hypervisor::migration::{VmHandle, snapshot};
+use lockstep_machine::any::AnyBlank;
 use lockstep_machine::machine::interface::{EndReason, Event};
 use lockstep_machine::machine::memory_digest::MemoryDigest;
 use lockstep_machine::machine::pages::Pages;
@@ -167,7 +168,8 @@ fn snapshots_of_a_guest_that_writes_everywhere_are_its_memory_at_one_instant() {
         };
         let at_stop = move |still: Still<'_>| {
             let last = still.take()?;
-            let mut target = Target::new(&boot, Tracking::Off, None).expect("a machine");
+            let blank = AnyBlank::new(&boot, Tracking::Off).expect("a machine");
+            let mut target = Target::new(blank, &boot, None).expect("a machine");
             for chunk in before.lock().expect("not poisoned").iter().chain(&last.chunks) {
                 target.apply(chunk).expect("a chunk");
             }

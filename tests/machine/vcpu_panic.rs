@@ -22,7 +22,7 @@ async fn a_panic_of_the_vcpu_thread_is_reported() {
     let recording = Recording { events: events.clone(), outgoing: Outgoing::new(Encoder::new(), 0) };
     let backends = HostBackends { console: Arc::new(ConsoleBuffer::new("v", "h", 100)), network: None, disk: None };
     let environment = Environment { backends, host_name: "h".into(), digest_every_ns: u64::MAX };
-    let mut guest = Guest::live(machine, recording, environment).expect("a thread");
+    let mut guest = Guest::live(machine.into(), None, recording, environment).expect("a thread");
     // This is called on the vCPU thread.
     events.request_capture(Box::new(|_| panic!("injected by this test")));
     let report = timeout(PATIENCE, guest.next_report()).await.expect("the driver waits for this report");

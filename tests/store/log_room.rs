@@ -85,7 +85,7 @@ fn without_room_for_a_snapshot_the_guest_is_slowed_and_says_so() {
     let (control, runtime) = (reader.control().unwrap(), Runtime::single_threaded().unwrap());
     let becomes = |lacks_room: bool| {
         eventually(&format!("the snapshots fail for lack of room: {lacks_room}"), || {
-            let status = runtime.block_on(request::details(&control, PATIENCE)).ok()?.1.snapshots?;
+            let status = runtime.block_on(request::status(&control, PATIENCE)).ok()?.snapshots?;
             (status.lacks_room == lacks_room && status.failure.is_some() == lacks_room).then_some(())
         })
     };

@@ -81,7 +81,7 @@ impl Console {
         let account = seen.clone();
         let work = move || {
             runtime().block_on(async {
-                let mut client = Client::start(options).expect("a client starts");
+                let mut client = Client::start(None, options).expect("a client starts");
                 let keyboard = client.keyboard();
                 let mut typing = tokio::spawn(async move {
                     while let Some(bytes) = typed.recv().await {

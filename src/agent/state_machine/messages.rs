@@ -13,7 +13,7 @@ use lockstep_cluster::scheduling::scheduler::Place;
 use lockstep_cluster::state::View;
 use lockstep_cluster::state::watcher::Seen;
 use lockstep_hypervisor::control::commands::{PATIENCE, SWITCH_PATIENCE};
-use lockstep_hypervisor::status::details::PairStatus;
+use lockstep_hypervisor::status::PairStatus;
 use lockstep_spec::Spec;
 
 use super::host_state::Health;

@@ -112,7 +112,7 @@ pub async fn save(
         let mut checksums = BTreeMap::new();
         for volume in &volumes {
             let (image, path) = (snapshots.read(&snapshot, volume).await?, image_path(partial.path(), volume));
-            let written = async { Output::create(&path)?.write_with_checksum(image).await };
+            let written = async { Output::create(&path)?.write(image).await };
             let checksum = written.await.with_context(|| format!("cannot save the volume `{volume}`"))?;
             checksums.insert(volume.clone(), checksum);
             print(&format!("volume {volume}: saved\n"))?;

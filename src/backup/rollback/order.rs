@@ -61,8 +61,8 @@ async fn await_health(managed: &Managed, name: &str) -> anyhow::Result<()> {
     wait.set(Some(format!("`{name}` to become healthy")));
     while let Some(runner) = managed.vm(&*managed.view()?, name)?.runner().cloned() {
         // A guest that still boots has no health yet. Nor has a pod whose checked services are stopped.
-        if let Ok((status, details)) = runner.port().details(REPLICA_PATIENCE).await
-            && status.health.map_or(!details.services.is_empty(), |health| health != Health::Starting)
+        if let Ok(status) = runner.port().status(REPLICA_PATIENCE).await
+            && status.health.map_or(!status.services.is_empty(), |health| health != Health::Starting)
         {
             break;
         }

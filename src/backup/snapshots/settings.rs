@@ -60,7 +60,7 @@ async fn without_finished_jobs(vm: &Vm, spec: &Spec) -> Option<Guest> {
     let mut options = guest.parsed_options().ok()?;
     let mut jobs = Vec::from_iter(options.program.skipped_at_boot().map(|container| container.name.clone()));
     let runner = vm.runner().filter(|_| !jobs.is_empty())?;
-    let services = runner.port().details(REPLICA_PATIENCE).await.ok()?.1.services;
+    let services = runner.port().status(REPLICA_PATIENCE).await.ok()?.services;
     jobs.retain(|name| services.iter().any(|it| it.name == *name && it.end.is_some() && !it.has_crashed));
     options.program.started.retain(|name| !jobs.contains(name));
     Some(Guest { options: options.words(), ..guest })

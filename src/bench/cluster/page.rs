@@ -68,7 +68,7 @@ impl Site {
             settings.push(format!("--pod-started={name}"));
         }
         let image = cluster.directory().join("grouped.img");
-        cache::write(&tree, &image)?;
+        cache::write(&tree, &image, false)?;
         let options = format!("both --network site -p {port}:{port} -v grouped:/volume --root {}", image.display());
         protect(cluster, &options, &settings)?;
         Self::behind_forward(cluster, "both", port)

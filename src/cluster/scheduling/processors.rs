@@ -118,7 +118,7 @@ pub fn are_mixed(view: &View, spec: &Spec, host: &Host) -> bool {
 #[cfg(test)]
 mod tests {
     use lockstep_arbiter::Claim;
-    use lockstep_hypervisor::status::details::PairStatus;
+    use lockstep_hypervisor::status::PairStatus;
     use lockstep_spec::Log;
 
     use super::*;

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use lockstep_hypervisor::status::PairStatus;
 use lockstep_hypervisor::status::Role;
-use lockstep_hypervisor::status::details::PairStatus;
 use lockstep_machine::stock::MAX_FILE_BYTES;
 use lockstep_replication::phase::Phase;
 

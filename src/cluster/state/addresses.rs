@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 async fn of(vm: &Vm, timeout: Duration) -> Option<Ipv4Addr> {
     match vm.spec.as_ref()?.is.address()?.ip {
         Some(ip) => Some(ip),
-        None => vm.runner()?.port().details(timeout).await.ok()?.1.address,
+        None => vm.runner()?.port().status(timeout).await.ok()?.address,
     }
 }
 

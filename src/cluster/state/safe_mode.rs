@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 
-use lockstep_hypervisor::status::details::SafeModeCause;
+use lockstep_hypervisor::status::SafeModeCause;
 
 use super::Vm;
 use super::replica_status::REPLICA_PATIENCE;
@@ -34,11 +34,11 @@ pub fn explain(vm: &str, cause: Option<&SafeModeCause>) -> (String, String) {
 pub async fn warn(name: &str, vm: &Vm) {
     let warned = || WARNED.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(runner) = vm.runner().filter(|_| !warned().contains(name))
-        && let Ok((status, details)) = runner.port().details(REPLICA_PATIENCE).await
+        && let Ok(status) = runner.port().status(REPLICA_PATIENCE).await
         && status.safe_mode().is_some()
         && warned().insert(name.into())
     {
-        let (cause, remedy) = explain(name, details.safe_mode.as_ref());
+        let (cause, remedy) = explain(name, status.safe_mode_cause.as_ref());
         note!("warning: `{name}` runs in safe mode, which is slower: {cause}. {remedy}");
     }
 }

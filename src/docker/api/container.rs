@@ -114,15 +114,15 @@ impl Observation {
         if records_suffice && self.answered_in == Some(vm.generation()) && spec.address().is_none() {
             return by_records();
         }
-        let answer = runner.port().details(STATUS_TIMEOUT).await.ok();
-        let answer = answer.filter(|(it, _)| it.vm == name && matches!(it.role, Role::Primary | Role::Unprotected));
-        let Some((status, details)) = answer else { return by_records() };
-        let booted_ns = details.storing.as_ref().map(|storing| storing.boot).filter(|ns| *ns != 0);
+        let answer = runner.port().status(STATUS_TIMEOUT).await.ok();
+        let answer = answer.filter(|it| it.vm == name && matches!(it.role, Role::Primary | Role::Unprotected));
+        let Some(status) = answer else { return by_records() };
+        let booted_ns = status.storing.as_ref().map(|storing| storing.boot).filter(|ns| *ns != 0);
         let next = self.next(row, |listing| {
             let running = |health: Option<Health>| {
                 State::Running(health.or(listing.has_health_check.then_some(Health::Starting)))
             };
-            match details.services.iter().find(|it| it.name == listing.service) {
+            match status.services.iter().find(|it| it.name == listing.service) {
                 Some(it) if it.is_running => (running(it.health), it.started_ns.or(booted_ns), None),
                 Some(it) => {
                     let state = if it.is_restarting { State::Restarting } else { State::Exited };
@@ -132,6 +132,6 @@ impl Observation {
                 None => (running(status.health), booted_ns, None),
             }
         });
-        Some(Observation { lan_address: details.address, answered_in: booted_ns.and(Some(vm.generation())), ..next })
+        Some(Observation { lan_address: status.address, answered_in: booted_ns.and(Some(vm.generation())), ..next })
     }
 }

@@ -140,7 +140,7 @@ async fn attach(args: &ConsoleArgs, local: bool) -> anyhow::Result<ExitCode> {
     let target = args.hosts.find(Access::Control).await?;
     let options = args.options(target.follow().await?);
     let address = options.hosts.borrow().first().filter(|_| local).cloned();
-    attached(args, Client::start_for(target.registered_name(), options)?, address).await
+    attached(args, Client::start(target.registered_name(), options)?, address).await
 }
 
 /// Shows output and sends input until the guest ends or the user leaves. With the address of a `local` machine, it also

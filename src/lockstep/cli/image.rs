@@ -117,7 +117,7 @@ pub fn run(args: ImageArgs) -> anyhow::Result<ExitCode> {
         ImageCommand::Prune { arbiter, dry_run } => prune(arbiter, dry_run)?,
         ImageCommand::Make { out, from, rewrite } => {
             let place = out.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-            cache::write_with(&lockstep_image::files(&from, place)?, &out, rewrite)?;
+            cache::write(&lockstep_image::files(&from, place)?, &out, rewrite)?;
         }
         ImageCommand::Show { image, files } => super::print(&show(&pulled_or_file(image), files)?)?,
     }

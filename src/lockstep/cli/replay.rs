@@ -129,11 +129,7 @@ pub fn run(args: ReplayArgs) -> anyhow::Result<ExitCode> {
         // The debugger makes its machine on the vCPU's thread.
         allow_all_calls();
         let boot = LogReader::open(&args.file)?.boot().clone();
-        return conclude(
-            &args,
-            &boot,
-            server::serve_process(port, &args.file, args.process.as_deref(), &until_signal()?),
-        );
+        return conclude(&args, &boot, server::serve(port, &args.file, args.process.as_deref(), &until_signal()?));
     }
     if let Some(file) = &args.save {
         args.overwrite.check(file)?;

@@ -9,6 +9,7 @@ use lockstep_hypervisor::console_port::Port;
 use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::status::address::AddressFault;
 use lockstep_hypervisor::status::space::{GuestMemory, Shortage, VolumeInodes};
+use lockstep_hypervisor::status::{PairStatus, Status};
 use lockstep_hypervisor::units;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -38,29 +39,41 @@ pub struct StatusArgs {
     pub json: bool,
 }
 
-/// What is shown of a host.
+/// What is shown of a host: its status, with some of the fields that other commands leave out.
 #[derive(serde::Serialize)]
-struct Shown {
+struct Shown<'a> {
     #[serde(flatten)]
-    status: lockstep_hypervisor::status::Status,
-    /// Earlier releases do not say.
-    backend: Option<String>,
-    guest_memory: Option<GuestMemory>,
+    status: &'a Status,
+    backend: Option<&'a str>,
+    guest_memory: Option<&'a GuestMemory>,
     #[serde(skip_serializing_if = "VolumeInodes::is_empty")]
-    volume_inodes: VolumeInodes,
+    volume_inodes: &'a VolumeInodes,
     #[serde(skip_serializing_if = "Option::is_none")]
-    address_fault: Option<AddressFault>,
+    address_fault: Option<&'a AddressFault>,
     #[serde(flatten)]
-    pair: lockstep_hypervisor::status::details::PairStatus,
+    pair: &'a PairStatus,
 }
 
-impl std::fmt::Display for Shown {
+impl<'a> Shown<'a> {
+    fn of(status: &'a Status) -> Self {
+        Shown {
+            status,
+            backend: status.backend.as_deref(),
+            guest_memory: status.guest_memory.as_ref(),
+            volume_inodes: &status.volume_inodes,
+            address_fault: status.address_fault.as_ref(),
+            pair: &status.pair,
+        }
+    }
+}
+
+impl std::fmt::Display for Shown<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}", self.status)?;
         if self.pair.verifies_outputs {
             write!(f, "\n{:<14} leave when the backup has reproduced them", "outputs")?;
         }
-        for shortage in Shortage::all(&self.status, self.guest_memory.as_ref(), Some(&self.volume_inodes)) {
+        for shortage in Shortage::all(self.status, self.guest_memory, Some(self.volume_inodes)) {
             write!(f, "\n{:<14} {shortage}", "notice")?;
         }
         self.address_fault.iter().try_for_each(|fault| write!(f, "\n{:<14} {fault}", "address"))?;
@@ -90,18 +103,11 @@ pub fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
             let (mut failed, mut answered) = (None, false);
             let addresses = consoles.borrow().clone();
             for address in &addresses {
-                let status = Port { address, vm }.details(PATIENCE).await.map(|(status, details)| Shown {
-                    status,
-                    backend: details.backend,
-                    guest_memory: details.guest_memory,
-                    volume_inodes: details.volume_inodes,
-                    address_fault: details.address_fault,
-                    pair: details.pair,
-                });
+                let status = Port { address, vm }.status(PATIENCE).await;
                 answered |= status.is_ok();
                 match status {
-                    Ok(status) if args.json => text += &serde_json::to_string(&status)?,
-                    Ok(status) => text += &status.to_string(),
+                    Ok(status) if args.json => text += &serde_json::to_string(&Shown::of(&status))?,
+                    Ok(status) => text += &Shown::of(&status).to_string(),
                     // With --watch, hosts may come and go. Without it, a host that does not answer is an error.
                     Err(error) if args.watch && args.json => {
                         text += &serde_json::json!({ "address": address, "error": error.to_string() }).to_string();

@@ -29,8 +29,8 @@ pub(super) struct Unstored {
 impl Unstored {
     /// Asks the replica. `None`: it has ended, or is of a release that does not tell.
     pub async fn of(runner: &Replica) -> Result<Option<Self>, String> {
-        match runner.port().details(LIST_PATIENCE).await {
-            Ok((status, details)) => Ok(details.storing.map(|storing| Unstored {
+        match runner.port().status(LIST_PATIENCE).await {
+            Ok(status) => Ok(status.storing.map(|storing| Unstored {
                 vm: runner.vm.clone(),
                 control: runner.control.clone(),
                 end: (storing.boot, status.console.released_bytes),

@@ -15,9 +15,9 @@ pub(super) struct StartedByHand {
 impl StartedByHand {
     pub async fn ask(vm: &Vm) -> anyhow::Result<Self> {
         let replica = vm.runner().or_else(|| vm.sides.first()).context("no host runs it")?;
-        let status = replica.port().details(REPLICA_PATIENCE).await;
-        let (status, details) = status.context("cannot ask the host that runs it for its settings")?;
-        ensure!(details.address.is_none(), "agents cannot adopt a VM with --address: stop it, and let them boot it");
+        let status = replica.port().status(REPLICA_PATIENCE).await;
+        let status = status.context("cannot ask the host that runs it for its settings")?;
+        ensure!(status.address.is_none(), "agents cannot adopt a VM with --address: stop it, and let them boot it");
         let memory_mib = status.memory_mib.or(replica.memory_mib).context("its memory is not known yet")?;
         Ok(StartedByHand { memory_mib, has_disk: status.disk.is_some(), has_card: status.net.is_some() })
     }

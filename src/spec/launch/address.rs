@@ -56,7 +56,7 @@ fn complete(address: &mut Address, mac: [u8; 6]) -> anyhow::Result<u16> {
             interface.name
         );
         address.gateway = address.gateway.or(interface.gateway);
-        interface.check_free_for(ip, Some(mac))?;
+        interface.check_free(ip, Some(mac))?;
         address.check().map_err(anyhow::Error::msg)?;
     }
     Ok(interface.mtu)
@@ -82,7 +82,7 @@ impl Launch {
         let ip =
             address.ip.context("the lease in a snapshot may be in use: write `--net user` in place of --address")?;
         let mac = address.mac.unwrap_or(mac_of(ip));
-        Interface::find(address.ip, address.parent.as_deref())?.check_free_for(ip, Some(mac))
+        Interface::find(address.ip, address.parent.as_deref())?.check_free(ip, Some(mac))
     }
 
     /// Before the boot of `vm`: gives its card that address, and returns the kernel's other settings for it.

@@ -97,7 +97,7 @@ pub fn console_client(bytes: &[u8]) {
 /// What an entry sends into its tunnel.
 pub fn tunnel(bytes: &[u8]) {
     let (bytes, port) = (with_checksums(bytes), Port::open(&Backend::User).expect("it has no link to open"));
-    wait(tunnel::serve(port, Reader::new(&bytes[..]), tokio::io::sink()));
+    wait(tunnel::serve(None, port, Reader::new(&bytes[..]), tokio::io::sink()));
 }
 
 /// What a host's console port answers.

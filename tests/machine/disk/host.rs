@@ -39,7 +39,7 @@ pub struct Host {
 
 impl Host {
     pub fn open(path: &Path, settings: &str) -> Result<Self, DiskError> {
-        let port = DiskPort::open_for(&spec(path, settings), Owner::Pair("vm"))?;
+        let port = DiskPort::open(&spec(path, settings), Owner::Pair("vm"), &|_| false)?;
         let signs: Arc<(Mutex<u64>, Condvar)> = Arc::default();
         let sign = signs.clone();
         port.set_waker(Box::new(move || {

@@ -12,10 +12,10 @@ pub(super) async fn has_old_kernel(hosts: &Hosts) -> bool {
     const TIMEOUT: Duration = Duration::from_secs(2);
     let Ok(target) = hosts.find(Access::Control).await else { return false };
     for address in &target.addresses().await.unwrap_or_default() {
-        if let Ok((status, details)) = (Port { address, vm: target.registered_name() }).details(TIMEOUT).await
+        if let Ok(status) = (Port { address, vm: target.registered_name() }).status(TIMEOUT).await
             && status.guest != lockstep_hypervisor::status::GuestState::Starting
         {
-            return details.kernel.is_none_or(|kernel| kernel.is_ours && kernel.version.is_none());
+            return status.kernel.is_none_or(|kernel| kernel.is_ours && kernel.version.is_none());
         }
     }
     false

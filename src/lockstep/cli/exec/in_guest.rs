@@ -73,7 +73,7 @@ pub fn run(
         let mut signals = Signals::catch()?;
         let fields = request.fields.iter().map(|(letter, value)| (*letter, value.as_slice()));
         let Process { input, output, mut is_open, task } =
-            Process::start_in(target.registered_name(), hosts, fields, wishes, patience)?;
+            Process::start(target.registered_name(), hosts, fields, wishes, patience)?;
         let (done, mut worked) = oneshot::channel();
         std::thread::Builder::new().spawn(move || done.send(work(input, output))).context("cannot start a thread")?;
         let (mut raw_mode, mut wait) = (None, Wait::default());

@@ -37,7 +37,7 @@ pub fn open_disk(
     disk.arbiter = volume_arbiter(&disk, arbiter)?;
     let open = || {
         let growing = growing(&disk, owner, mounts)?;
-        anyhow::Ok(DiskPort::open_growing(&disk, owner, &|name| growing.contains(name))?)
+        anyhow::Ok(DiskPort::open(&disk, owner, &|name| growing.contains(name))?)
     };
     open().map(Some).context("no disk for the guest (--disk)")
 }

@@ -265,7 +265,7 @@ pub(in crate::cli) async fn run_side(
     let listed = entry.map(|entry| Listed::start(entry, &host_control));
     let directory = std::env::var_os(stored::DIRECTORY_VARIABLE);
     let storing = directory.map(|directory| Storing::start(console.clone(), directory.into())).transpose()?;
-    let end = serve(control, console, host_control.clone(), sessions, pair::run_host(config, start)).await;
+    let end = serve(control, console, host_control.clone(), sessions, pair::run(config, start)).await;
     if let Some(storing) = storing {
         let has_ended = matches!(&end, Ok(Ok(end)) if end.report.ended);
         tokio::task::spawn_blocking(move || storing.finish(has_ended)).await?;

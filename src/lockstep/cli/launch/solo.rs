@@ -152,7 +152,7 @@ pub(in crate::cli) fn begin(
         if boot.root.is_some() && tracking == Tracking::Off {
             boot.command_line.insert_str(0, "unlogged=1 ");
         }
-        return Ok((AnyMachine::create(&boot, tracking)?, From::default()));
+        return Ok((AnyMachine::new(&boot, tracking)?, From::default()));
     };
     vm.launch.check_address_of_copy()?;
     let in_file = || file.display().to_string();
