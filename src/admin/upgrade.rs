@@ -119,8 +119,10 @@ impl Upgrade {
         }
     }
 
-    /// Refuses unless all arbiters and agents have this command's version.
+    /// Refuses unless all arbiters and agents have this command's version, and no process is older than release 0.8.
     async fn check_units(&self, roster: &Roster) -> anyhow::Result<()> {
+        let nodes = versions::of_servers(Vec::new(), &self.seen.catalogue).await;
+        versions::of_records(&self.seen.view).iter().chain(&nodes).try_for_each(|process| process.check_release())?;
         let (own, arbiters) = (number(program_version()), server_versions(&self.seen, versions::Kind::Arbiter).await);
         let others = roster.machines().filter_map(|(name, _, address)| {
             let mut running = arbiters.get(&address).into_iter().chain(agent_version(&self.seen.view, name));

@@ -5,21 +5,16 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lockstep_cluster::records::Host;
-use lockstep_cluster::scheduling::processors::{all_know_any_cpu, are_mixed};
+use lockstep_cluster::scheduling::processors::are_mixed;
 use lockstep_cluster::state::View;
 use lockstep_hypervisor::console_port::Port;
 use lockstep_hypervisor::status::PairStatus;
-use lockstep_spec::Spec;
-use lockstep_store::catalogue::Known;
-use lockstep_store::link;
-use lockstep_transport::features::Feature;
-use tokio::time::timeout;
 
 use super::driver::Driver;
 use super::reconciler::Origin;
 use super::state_machine::Start;
 
-/// How long a storage node or a replica may take to say what it can do.
+/// How long a replica may take to say what it can do.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Driver {
@@ -47,30 +42,5 @@ impl Driver {
         };
         are_mixed(view, &start.spec, host)
             || matches!(start.origin, Origin::Log { .. }) && start.follows_other_cpu.unwrap_or_else(is_any_down)
-    }
-
-    /// Whether the VM's possible hosts and the storage nodes can run a guest with `--any-cpu`, as far as they answer.
-    pub(super) async fn all_can_run_portable(&self, view: &View, spec: &Spec) -> bool {
-        all_know_any_cpu(view, spec, self.own_record(view)) && (spec.log.is_none() || !self.has_old_node().await)
-    }
-
-    /// Whether a storage node says that it could not replay a guest with `--any-cpu`.
-    async fn has_old_node(&self) -> bool {
-        let read = Known::read(lockstep_arbiter::catalogue::over(self.sessions.clone()));
-        let Ok(Ok(known)) = timeout(ANSWER_TIMEOUT, read).await else { return false };
-        let questions = Vec::from_iter(
-            known
-                .newest()
-                .catalogue
-                .nodes
-                .values()
-                .map(|node| timeout(ANSWER_TIMEOUT, link::features(node.address.clone()))),
-        );
-        join_all(questions)
-            .await
-            .into_iter()
-            .flatten()
-            .flatten()
-            .any(|features| !features.has(Feature::PORTABLE_GUESTS))
     }
 }

@@ -72,8 +72,8 @@ impl Driver {
                 if replica.is_alone {
                     add(&["--start-alone"]);
                 }
-                if needs_any_cpu(view, vm, spec, host) || is_own_program && self.all_can_run_portable(view, spec).await
-                {
+                let is_stock = spec.guest.as_ref().is_some_and(|guest| guest.is_stock());
+                if needs_any_cpu(view, vm, spec, host) || is_own_program && !is_stock {
                     add(&["--any-cpu"]);
                 }
                 Start::Boot { shared: boot_cpu(view, vm, spec, host) }

@@ -137,8 +137,6 @@ pub enum Problem {
     ServiceLeftDown { project: String, service: String },
     /// The machine's storage node is silent, and has a current copy of a volume of which no other one answers.
     CopyAwaited { volume: String },
-    /// The machine's storage node has a current copy of a volume, but is too old to start it without the silent nodes.
-    OldNodeWaits { volume: String },
     /// The last attempt at a scheduled snapshot has failed.
     ScheduledBackupFailed { owner: String, host: String, error: String },
     /// A scheduled snapshot is not complete long after its time. `host` is taking it.
@@ -188,7 +186,6 @@ impl Finding {
             | NoCopy { .. }
             | ChainWaits { .. }
             | CopyAwaited { .. }
-            | OldNodeWaits { .. }
             | NoRoom
             | NotRunning { .. }
             | RunnerSilent { .. }
@@ -405,11 +402,6 @@ impl fmt::Display for Problem {
             CopyAwaited { volume } => {
                 write!(f, "start it: it has the newest data of volume {volume}, and no storage node that answers does")
             }
-            OldNodeWaits { volume } => write!(
-                f,
-                "its storage node is too old to start volume {volume} alone. Start another of the volume's hosts, or \
-                 install this release here and reboot"
-            ),
             OldDisk(dispute) => dispute.fmt(f),
             TrialFailed(failure) => failure.fmt(f),
             NoRoom => f.write_str("writes fail, because the disks of all its copies are full"),

@@ -110,7 +110,7 @@ fn depth(finding: &Finding) -> u8 {
     match (&finding.problem, finding.severity()) {
         (CannotTakePart { .. } | ArbiterOutdated, _) => 0,
         (NoRecords { .. }, _) => 1,
-        (CopyAwaited { .. } | OldNodeWaits { .. } | OldDisk(_), Severity::Outage) => 2,
+        (CopyAwaited { .. } | OldDisk(_), Severity::Outage) => 2,
         (MachineDown { .. } | SickDisk { .. } | NoInodes { .. }, _) => 3,
         (ServiceFails { .. } | ServiceSilent { .. } | Unreachable { .. } | ArbiterIsolated | Slow { .. }, _) => 4,
         (NoCopy { .. } | ChainWaits { .. } | NoRoom | NoQuorum { .. } | FileSystemFull { .. }, _) => 5,

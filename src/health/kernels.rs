@@ -15,8 +15,6 @@ pub enum BootedBy {
     Version(String),
     /// One whose kernel names no version.
     Before06,
-    /// Its replicas are of releases that do not tell.
-    Unreported,
     /// None of its replicas answers.
     Unreachable,
 }
@@ -32,7 +30,7 @@ impl BootedBy {
         match self {
             BootedBy::Version(version) => Some(version),
             BootedBy::Before06 => Some("0.5 or earlier"),
-            BootedBy::Unreported | BootedBy::Unreachable => None,
+            BootedBy::Unreachable => None,
         }
     }
 
@@ -41,7 +39,7 @@ impl BootedBy {
         match self {
             BootedBy::Version(version) => Some(numbers(version) < numbers(own)),
             BootedBy::Before06 => Some(true),
-            BootedBy::Unreported | BootedBy::Unreachable => None,
+            BootedBy::Unreachable => None,
         }
     }
 }
@@ -53,27 +51,22 @@ pub async fn ask(view: &View) -> BTreeMap<String, BootedBy> {
 }
 
 async fn ask_replicas(vm: &Vm) -> Option<BootedBy> {
-    let (runner, mut unknown) = (vm.runner()?, BootedBy::Unreachable);
+    let runner = vm.runner()?;
     for replica in [runner].into_iter().chain(vm.sides.iter().filter(|side| side.protected && *side != runner)) {
         let answer = replica.port().status(PATIENCE).await.ok();
-        match answer.map(|status| status.kernel) {
-            Some(Some(Kernel { is_ours, version })) => {
-                return is_ours.then(|| version.map_or(BootedBy::Before06, BootedBy::Version));
-            }
-            Some(None) if numbers(&replica.program) < numbers("0.6") => unknown = BootedBy::Unreported,
-            // It has no machine yet.
-            Some(None) | None => {}
+        // A replica without a kernel has no machine yet.
+        if let Some(Kernel { is_ours, version }) = answer.and_then(|status| status.kernel) {
+            return is_ours.then(|| version.map_or(BootedBy::Before06, BootedBy::Version));
         }
     }
     let guest = vm.spec.as_ref().and_then(|spec| spec.is.guest.as_ref());
-    guest.is_none_or(|guest| guest.root.is_some() && !guest.is_stock()).then_some(unknown)
+    guest.is_none_or(|guest| guest.root.is_some() && !guest.is_stock()).then_some(BootedBy::Unreachable)
 }
 
 /// A line for a guest that may lack the kernel of the version `own`, with the way to get it.
 pub fn advice(view: &View, name: &str, booted_by: &BootedBy, own: &str) -> Option<String> {
     let finding = match booted_by {
         BootedBy::Unreachable => return Some(format!("`{name}`: no replica says which release has booted it")),
-        BootedBy::Unreported => "was probably booted by an older release (its replicas are too old to say)".into(),
         BootedBy::Version(_) | BootedBy::Before06 => {
             let version = booted_by.text().filter(|_| booted_by.is_older_than(own) == Some(true))?;
             format!("was booted by an older release ({version}), and still has its kernel")

@@ -22,7 +22,6 @@ use lockstep_store::chain::config::NodeId;
 use lockstep_store::chain::node::Standing;
 use lockstep_store::link;
 use lockstep_store::wire::{DiskHealth, NodeState};
-use lockstep_transport::features::Feature;
 use lockstep_transport::roster::{self, Roster};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -80,9 +79,7 @@ pub struct Observation {
     pub(super) nodes: BTreeMap<NodeId, NodeState>,
     /// Those of them that find their disk sick.
     pub(super) sick_nodes: BTreeMap<NodeId, DiskHealth>,
-    /// Those of them that start a volume only with a majority of its nodes. They are asked only while a node is silent.
-    pub(super) old_nodes: BTreeSet<NodeId>,
-    /// The reports of the agents, by host. Agents of earlier releases give none.
+    /// The reports of the agents, by host.
     pub(super) agents: BTreeMap<String, HostReport>,
     /// The daemons that answer, by machine.
     pub(super) daemons: BTreeMap<String, Daemon>,
@@ -196,7 +193,7 @@ impl Observation {
         let sick_nodes =
             nodes.iter().map(|(node, (_, disk))| (*node, *disk)).filter(|(_, disk)| *disk != DiskHealth::Ok).collect();
         let nodes = nodes.into_iter().map(|(node, (state, _))| (node, state)).collect();
-        let (old_nodes, copies) = tokio::join!(old_nodes(&catalogue, &nodes), copies(&catalogue, &nodes));
+        let copies = copies(&catalogue, &nodes).await;
         Observation {
             roster,
             error,
@@ -204,7 +201,6 @@ impl Observation {
             arbiters,
             nodes,
             sick_nodes,
-            old_nodes,
             new_copies,
             copies,
             agents,
@@ -241,16 +237,6 @@ async fn ask_storage(
     let questions: Vec<_> = catalogue.nodes.clone().into_iter().map(ask).collect();
     let (nodes, new_copies) = tokio::join!(all(questions), NewCopies::ask(&catalogue));
     Ok((catalogue, nodes, new_copies))
-}
-
-async fn old_nodes(catalogue: &Catalogue, answering: &BTreeMap<NodeId, NodeState>) -> BTreeSet<NodeId> {
-    let ask = |number: NodeId| {
-        let features = timeout(PATIENCE, link::features(catalogue.nodes[&number].address.clone()));
-        async move { (!features.await.ok()??.has(Feature::START_FROM_ONE_COPY)).then_some((number, ())) }
-    };
-    let questions =
-        Vec::from_iter(answering.keys().copied().filter(|_| answering.len() < catalogue.nodes.len()).map(ask));
-    all(questions).await.into_keys().collect()
 }
 
 async fn copies(catalogue: &Catalogue, answering: &BTreeMap<NodeId, NodeState>) -> Copies {

@@ -33,10 +33,6 @@ pub(super) fn examine(
                 subject: Subject::Machine(machine.clone()),
                 problem: Problem::CopyAwaited { volume: name.clone() },
             }));
-            findings.extend(unused_copy(seen, volume).and_then(|node| machines.of_node(node)).map(|machine| Finding {
-                subject: Subject::Machine(machine.clone()),
-                problem: Problem::OldNodeWaits { volume: name.clone() },
-            }));
             dependencies.stopped.push(harm);
             continue;
         }
@@ -68,16 +64,6 @@ fn complete(volume: &VolumeRecord) -> impl Iterator<Item = &Member> {
 fn serves(seen: &Observation, volume: &VolumeRecord, member: &Member) -> bool {
     let part = seen.nodes.get(&member.node).and_then(|node| node.volumes.get(&volume.number));
     part.is_some_and(|part| matches!(part.status.standing, Standing::Complete { .. }))
-}
-
-/// A node with a current copy from which the volume does not start, because release 0.6 waits for most of its nodes.
-fn unused_copy(seen: &Observation, volume: &VolumeRecord) -> Option<NodeId> {
-    let answering = Vec::from_iter(volume.nodes.iter().copied().filter(|node| seen.nodes.contains_key(node)));
-    let waits = 2 * answering.len() <= volume.nodes.len()
-        && answering.iter().all(|node| seen.old_nodes.contains(node))
-        && complete(volume).any(|member| !answering.contains(&member.node))
-        && !complete(volume).any(|member| serves(seen, volume, member));
-    complete(volume).map(|member| member.node).find(|node| waits && answering.contains(node))
 }
 
 /// The machines with a copy that can be counted on.

@@ -191,20 +191,6 @@ fn each_size_of_cluster_survives_what_the_manual_says() {
 }
 
 #[test]
-fn a_node_that_is_too_old_to_start_its_copy_alone_has_a_remedy() {
-    let mut seen = sized(2, 3, false);
-    seen.nodes.retain(|node, _| *node == 1);
-    seen.old_nodes.insert(1);
-    let is_blamed =
-        |seen: &Observation| assess(seen).findings.iter().any(|it| matches!(it.problem, Problem::OldNodeWaits { .. }));
-    assert!(!is_blamed(&seen), "a node that still serves drops the silent one");
-    seen.nodes.get_mut(&1).unwrap().volumes.values_mut().for_each(|part| part.status.standing = Standing::Outside);
-    says(&assess(&seen), Severity::Outage, "a: its storage node is too old to start volume data alone. Start");
-    seen.old_nodes.clear();
-    assert!(!is_blamed(&seen));
-}
-
-#[test]
 fn the_host_with_the_only_current_copy_is_named_as_the_one_to_start() {
     let health = after(|seen| {
         kill_c(seen);

@@ -7,14 +7,11 @@ use lockstep_store::catalogue::Catalogue;
 use lockstep_store::link;
 use lockstep_store::wire::Caller;
 use lockstep_transport::Service;
-use lockstep_transport::features::{Feature, Lack};
+use lockstep_transport::features::{Lack, check_release};
 use serde::Serialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-
-/// The version of replicas and storage nodes that report none, as those of release 0.2 do.
-pub(crate) const UNREPORTED: &str = "0.1.0";
 
 /// How long a process may take to answer.
 pub(super) const PATIENCE: Duration = Duration::from_secs(2);
@@ -65,23 +62,22 @@ pub struct ProcessVersion {
 }
 
 impl ProcessVersion {
-    /// The number of its release, such as `0.3`. `None`: it does not answer, or its version has an unknown form.
+    /// The number of its release, such as `0.8`. `None`: it does not answer, or its version has an unknown form.
     pub fn release(&self) -> Option<&str> {
         let version = self.version.as_deref()?;
         let number = version.split_once('+').map_or(version, |(number, _build)| number);
-        match number {
-            // Releases up to 0.3 all call themselves 0.1.0, and only 0.3 adds a build ID. Release 0.1 cannot be told
-            // from 0.2, but works in no cluster with a later one.
-            UNREPORTED if number == version => Some("0.2"),
-            UNREPORTED => Some("0.3"),
-            _ => number.rsplit_once('.').map(|(release, _patch)| release),
-        }
+        number.rsplit_once('.').map(|(release, _patch)| release)
     }
-}
 
-/// The version that a record reports.
-fn reported(program: &str) -> &str {
-    if program.is_empty() { UNREPORTED } else { program }
+    /// Fails if it is of a release before 0.8.
+    pub fn check_release(&self) -> Result<(), Lack> {
+        let role = match self.kind {
+            Kind::Store => "storage node",
+            Kind::Backup | Kind::Primary => "replica",
+            Kind::Arbiter | Kind::Agent => self.kind.as_str(),
+        };
+        check_release(self.version.as_deref().unwrap_or_default(), role, &self.host)
+    }
 }
 
 /// The agents and replicas in the cluster's records.
@@ -90,7 +86,7 @@ pub fn of_records(view: &View) -> Vec<ProcessVersion> {
         kind,
         name: name.cloned(),
         host: host.clone(),
-        version: Some(reported(program).into()),
+        version: Some(program.into()),
     };
     let agents = view.hosts.values().filter_map(|host| host.record.as_ref());
     let mut all: Vec<_> = agents.map(|agent| listed(Kind::Agent, None, &agent.name, &agent.program)).collect();
@@ -119,29 +115,12 @@ pub async fn of_servers(arbiters: Vec<String>, catalogue: &Catalogue) -> Vec<Pro
     for (number, node) in &catalogue.nodes {
         let (name, host) = (Some(number.to_string()), node.address.clone());
         asked.spawn(async move {
-            let version = timeout(PATIENCE, of_node(&host)).await.ok().flatten();
+            let version =
+                timeout(PATIENCE, link::ask(Some(host.clone()), Caller::Version)).await.ok().and_then(Result::ok);
             Some(ProcessVersion { kind: Kind::Store, name, host, version })
         });
     }
     asked.join_all().await.into_iter().flatten().collect()
-}
-
-/// What the storage nodes among these processes are too old for. VMs run without it.
-pub async fn lacks_of_nodes(all: &[ProcessVersion]) -> Vec<Lack> {
-    let nodes = all.iter().filter(|process| process.kind == Kind::Store && process.version.is_some());
-    let lacks = futures_util::future::join_all(nodes.map(async |ProcessVersion { host, .. }| {
-        let features = timeout(PATIENCE, link::features(host.clone())).await.ok()??;
-        features.check(Feature::OF_NODES, "storage node", host).err()
-    }));
-    lacks.await.into_iter().flatten().collect()
-}
-
-async fn of_node(address: &str) -> Option<String> {
-    match link::ask(Some(address.into()), Caller::Version).await {
-        Ok(version) => Some(version),
-        // A node that does not know the question closes the connection, but tells its state.
-        Err(_) => link::state(Some(address.into())).await.ok().map(|_| UNREPORTED.into()),
-    }
 }
 
 /// An arbiter's answer to one of ZooKeeper's four-letter words.

@@ -61,10 +61,6 @@ pub(super) async fn stop_guest(name: &str, managed: &Managed, grace: Duration) -
                     }
                     // Otherwise it has ended by itself, or another host has taken over.
                     if !is_over(&*managed.view()?) {
-                        // In release 0.6, the disk request of a hung guest stays in flight for ever.
-                        if before.runner().is_some_and(|runner| runner.program.starts_with("0.6.")) {
-                            warn_of_remaining(name, managed);
-                        }
                         return Err(error);
                     }
                     continue;
@@ -112,11 +108,11 @@ async fn await_start(name: &str, runner: &Replica) {
     let _ = timeout(START_TIMEOUT, started).await;
 }
 
-/// A replica of release 0.6 cannot end a hung guest, and agents never kill one that may run its VM.
+/// Names the processes that have not ended. Agents never kill one that may run its VM.
 fn warn_of_remaining(name: &str, managed: &Managed) {
     let Ok(view) = managed.view() else { return };
     let Some(vm) = view.vms.get(name) else { return };
-    // Its backup may be upgraded already, and can then take over and end the guest with its writes.
+    // Its backup can take over and end the guest with its writes.
     for replica in vm.sides.iter().filter(|&replica| vm.runner().is_none_or(|runner| runner == replica)) {
         let (pid, host) = (replica.process.pid, &replica.host);
         note!("`{name}` still has process {pid} on {host}. If its guest hangs, kill that and repeat this command");

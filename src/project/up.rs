@@ -303,8 +303,8 @@ impl<'a> Plan<'a> {
         let Some(settings) = self.project.snapshots.as_ref().filter(|_| !self.options.keeps_schedule) else {
             return Ok(None);
         };
-        let (sessions, view) = (&stack.managed.writer.sessions, stack.managed.view()?);
-        let change = schedules::Change::prepare(sessions, &view, stack.owner(), settings, Omitted::Default).await;
+        let sessions = &stack.managed.writer.sessions;
+        let change = schedules::Change::prepare(sessions, stack.owner(), settings, Omitted::Default).await;
         let mut change = change.context("x-lockstep.snapshots")?;
         change.schedule.volumes = self.project.volumes.values().map(|volume| volume.name.clone()).collect();
         Ok(Some(change))

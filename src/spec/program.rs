@@ -199,12 +199,6 @@ impl Program {
         Ok(self.mounts()?.mount_points(images).into_iter().chain(tmpfs).collect())
     }
 
-    /// Whether a volume or a tmpfs covers files of the host. `images`: how many its disk has.
-    pub fn has_files_in_volumes(&self, images: usize) -> anyhow::Result<bool> {
-        let (mounts, covered) = (self.mounts()?, self.covered(images)?);
-        Ok(mounts.host.iter().any(|files| files.is_below(&covered) || mounts.is_seed(files)))
-    }
-
     /// The value that it gives a variable.
     pub fn variable(&self, name: &str) -> Option<&str> {
         self.env.iter().rfind(|variable| variable.name == name)?.value.as_deref()
@@ -256,25 +250,5 @@ impl fmt::Display for Variable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.name)?;
         self.value.iter().try_for_each(|value| write!(f, "={value}"))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn files_in_any_kind_of_volume_are_found() {
-        for (volumes, images, are_inside) in [
-            ("db:/db /x:/etc/x:ro", 1, false),
-            ("db:/db /x:/db/x:ro", 1, true),
-            ("db:/db /x:/db:ro", 1, true),
-            ("/x:/data/x:ro", 0, false),
-            ("/x:/data/x:ro", 1, true),
-        ] {
-            let program =
-                Program { volumes: volumes.split(' ').map(|it| it.parse().unwrap()).collect(), ..Program::default() };
-            assert_eq!(program.has_files_in_volumes(images).unwrap(), are_inside, "{volumes}");
-        }
     }
 }

@@ -50,7 +50,6 @@ impl Run {
             name: name.to_string(),
             addresses: vec![name.to_string()],
             capacity_mib: slots * MEMORY_MIB,
-            labels: [("lockstep-features".into(), "cluster-shutdown".into())].into(),
             ..Host::default()
         };
         let specs = Vec::from_iter(specs.into_iter().enumerate().map(|(index, spec)| (format!("vm{index}"), spec)));

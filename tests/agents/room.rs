@@ -12,8 +12,8 @@ use crate::agent_simulator::world::{InjectedBug, World};
 const SETTLED: u64 = 400;
 
 /// Each host has room for two replicas, and there are as many protected VMs as hosts.
-fn full_cluster(hosts: u64, program: &str, random: &mut Random) -> World {
-    let host = |it| Host { name: format!("h{it}"), program: program.into(), capacity_mib: 128, ..Host::default() };
+fn full_cluster(hosts: u64, random: &mut Random) -> World {
+    let host = |it| Host { name: format!("h{it}"), capacity_mib: 128, ..Host::default() };
     let guest = Some(Guest { name: "kv".into(), ..Guest::default() });
     let log = Some(Log { quorum: "3/5".into(), release_on: ReleaseOn::Both });
     let spec = Spec { guest, log, memory_mib: 64, restart: true, ..Spec::default() };
@@ -41,7 +41,7 @@ fn lose_two_hosts(world: &mut World, random: &mut Random) -> Vec<Condition> {
 #[test]
 fn no_backup_takes_the_memory_of_a_vm_that_has_crashed() {
     let random = &mut Random::new(1);
-    let mut world = full_cluster(3, "0.8.0", random);
+    let mut world = full_cluster(3, random);
     world.kill_host("h0");
     let before = settle(&mut world, random);
     for vm in ["vm0", "vm1", "vm2"] {
@@ -54,19 +54,11 @@ fn no_backup_takes_the_memory_of_a_vm_that_has_crashed() {
 #[test]
 fn only_as_many_backups_give_way_as_a_lost_vm_needs() {
     let random = &mut Random::new(1);
-    let mut world = full_cluster(5, "0.8.0", random);
+    let mut world = full_cluster(5, random);
     let mut conditions = lose_two_hosts(&mut world, random);
     conditions.sort();
     assert_eq!(conditions, [[Condition::Unprotected; 4].as_slice(), &[Condition::Protected]].concat());
     let actions = world.actions();
     settle(&mut world, random);
     assert_eq!(world.actions(), actions);
-}
-
-/// Its own scheduler would not remove the backup, so the claim would be in vain.
-#[test]
-fn no_backup_of_an_agent_of_release_0_7_is_counted_on() {
-    let random = &mut Random::new(1);
-    let mut world = full_cluster(5, "0.7.0", random);
-    assert!(lose_two_hosts(&mut world, random).contains(&Condition::Down));
 }

@@ -45,10 +45,18 @@ fn release_of(version: Option<&str>) -> Option<String> {
 }
 
 #[test]
+fn a_process_before_release_0_8_is_named_with_the_release_to_install() {
+    let node = |version: Option<&str>| {
+        let (host, version) = ("a:7720".into(), version.map(String::from));
+        ProcessVersion { kind: Kind::Store, name: None, host, version }.check_release().map_err(|lack| lack.to_string())
+    };
+    let refusal = "the storage node of a:7720 runs a release before 0.8: install 0.8 there first";
+    assert_eq!([Some("0.7.0+ae23b358"), Some("0.8.0"), None].map(node), [Err(refusal.into()), Ok(()), Ok(())]);
+}
+
+#[test]
 fn a_reported_version_tells_its_release() {
-    for (version, release) in
-        [("0.1.0", "0.2"), ("0.1.0+ae23b358", "0.3"), ("0.4.0+ae23b358", "0.4"), ("1.10.2", "1.10")]
-    {
+    for (version, release) in [("0.8.0+ae23b358", "0.8"), ("1.10.2", "1.10")] {
         assert_eq!(release_of(Some(version)).as_deref(), Some(release), "{version}");
     }
     assert_eq!(release_of(Some("unknown")), None);

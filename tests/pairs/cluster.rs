@@ -274,7 +274,7 @@ fn host(number: u64, name: &str) -> Host {
         used_mib: 512,
         cpu: "a kind".into(),
         labels: [("rack".to_owned(), "7".to_owned())].into(),
-        program: "0.1.0".into(),
+        program: "0.8.0".into(),
         ..Host::default()
     }
 }

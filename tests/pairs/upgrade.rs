@@ -128,30 +128,6 @@ fn file_of(path: impl AsRef<Path>) -> (u64, u64) {
     (file.dev(), file.ino())
 }
 
-/// Later primaries end such a guest themselves.
-#[test]
-fn stop_names_the_old_primary_of_a_hung_guest_and_not_its_backup() {
-    let old = PathBuf::from(of_release_0_6("build-release"));
-    let directory = tempfile::tempdir_in(support::scratch()).unwrap();
-    compiled_image(directory.path(), include_str!("../guests/programs/hang.c"));
-    let image = busybox_image(directory.path(), "root", &[("hang", "echo | /program hard")]);
-    let hosts = ["a", "b", "c"];
-    let computers = Computers::up(Layout::RoutedWithSystemd, &["a", "b", "c", "you"]);
-    hosts.iter().for_each(|host| computers.install(host, &old));
-    let join = computers.start("a", "lockstep cluster init").line_with("lockstep cluster join");
-    hosts[1..].iter().for_each(|host| drop(computers.run(host, &join)));
-    computers.run("you", &join.replace(" join ", " login "));
-    computers.run("a", &format!("lockstep protect vm -m 272 -v data:/data --root {image} -- busybox sleep 1d"));
-    let vm: serde_json::Value = serde_json::from_str(&computers.run("you", "lockstep vms --json")).unwrap();
-    computers.prints("you", "lockstep exec vm busybox echo ready", "ready");
-    let mut exec = computers.start("you", "lockstep exec vm sh /hang");
-    exec.line_with("it begins");
-    let mut stop = computers.start("you", "lockstep stop --grace 1 vm");
-    let hint = stop.line_with("still has process");
-    assert!(hint.contains(&format!(" on {}. ", vm["runs_on"].as_str().unwrap())), "{hint}");
-    assert_eq!(stop.output().matches("still has process").count(), 1, "{}", stop.output());
-}
-
 #[test]
 fn a_cluster_is_upgraded_under_load() {
     let old = released();

@@ -422,8 +422,9 @@ pub(crate) async fn finds_holder(claim: &Claim, id: &str) -> bool {
         Ok(_) => request(claim.address, id, Task::Identify(claim.id.clone(), claim.address)).await.unwrap_or(false),
         // A host's storage node and VMs go on while its unit is stopped.
         Err(_) if !claim.has_address => {
-            let node = lockstep_store::link::features(SocketAddr::new(claim.address, STORE_PORT).to_string());
-            matches!(timeout(ANSWER_TIME, node).await, Ok(Some(_)))
+            let address = SocketAddr::new(claim.address, STORE_PORT).to_string();
+            let node = lockstep_store::link::ask::<String>(Some(address), lockstep_store::wire::Caller::Version);
+            matches!(timeout(ANSWER_TIME, node).await, Ok(Ok(_)))
         }
         Err(_) => false,
     }

@@ -6,8 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lockstep_cluster::scheduling::features;
-use lockstep_cluster::scheduling::features::Feature;
 use lockstep_cluster::state::{View, Vm};
 use lockstep_hypervisor::disk::spec::Remote;
 use lockstep_hypervisor::status::Role;
@@ -92,8 +90,7 @@ impl Census {
         self.observe(view);
         let leaves = |name: &String| *name == self.me || self.voters.get(name) == Some(&Voter::Leaves);
         let matters = view.vms.values().any(is_affected)
-            && view.agents().any(|agent| !leaves(&agent.name) && Stage::of(agent).is_none())
-            && features::check_all(view, &[Feature::CLUSTER_SHUTDOWN]).is_ok();
+            && view.agents().any(|agent| !leaves(&agent.name) && Stage::of(agent).is_none());
         let stays = |name: &str, voter| voter == Voter::Stays || voter != Voter::Leaves && view.agent(name).is_some();
         let surely = Vec::from_iter(self.voters.iter().map(|(name, voter)| stays(name, *voter)));
         if !matters || !is_lost(&surely) {
@@ -182,7 +179,7 @@ mod tests {
         let mut view = View::default();
         let spec = Spec { disk: Some("chain://data".into()), ..Spec::default() };
         view.vms.insert("vm".into(), Vm { spec: Some(Versioned { is: spec, version: 0 }), ..Vm::default() });
-        let agent = Host { name: "a".into(), labels: [features::label()].into(), ..Host::default() };
+        let agent = Host { name: "a".into(), ..Host::default() };
         view.hosts.entry("a".into()).or_default().record = Some(agent);
         let voters = ["a", "b", "witness"].map(Into::into).into();
         let mut census = Census::new("b", Departure::PowerOff { voters }, VOTER_PATIENCE_NS);

@@ -6,9 +6,6 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use lockstep_arbiter::zookeeper::Sessions;
-use lockstep_cluster::scheduling::features;
-use lockstep_cluster::scheduling::features::Feature;
-use lockstep_cluster::state::View;
 use lockstep_compose::schedule::{ScheduleSettings, Timing};
 use lockstep_hypervisor::disk::spec::Remote;
 use lockstep_spec::Spec;
@@ -49,12 +46,10 @@ impl Change {
     /// Completes and checks these settings.
     pub async fn prepare(
         sessions: &Arc<Sessions>,
-        view: &View,
         owner: Owner,
         settings: &ScheduleSettings,
         omitted: Omitted,
     ) -> anyhow::Result<Self> {
-        features::check_all(view, &[Feature::SCHEDULES])?;
         let stored = table(sessions).read().await?.remove(&key(&owner));
         let kept = stored.as_ref().filter(|_| omitted == Omitted::Unchanged);
         let timing = settings.timing.clone().or_else(|| Some(kept?.schedule.timing.clone()));

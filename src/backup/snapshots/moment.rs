@@ -88,7 +88,6 @@ impl Moment {
         for (vm, hold) in self.writers.keys().zip(begun) {
             match hold {
                 Ok(hold) => holds.push(hold),
-                Err(HoldError::Unsupported) => _ = snapshot.unheld.insert(vm.clone()),
                 Err(error) => bail!(Spoiled(format!("cannot hold the writes of `{vm}`: {error}"))),
             }
         }

@@ -6,13 +6,11 @@ use std::sync::{Mutex, PoisonError};
 
 use lockstep_hypervisor::status::Role;
 use lockstep_replication::ReleaseOn;
-use lockstep_replication::phase::Phase;
 use lockstep_spec::Spec;
 
-use super::features::is_of_0_6;
 use super::filter::{Fitting, PlacementErrors, Wanted};
 use super::room::Room;
-use super::scheduler::{boots_alone, responsible};
+use super::scheduler::boots_alone;
 use super::times::{Times, boots, restart_pause_ns};
 use crate::records::Host;
 use crate::records::placement::{Placement, Why};
@@ -136,22 +134,6 @@ fn hosts_for_restore(view: &View, placement: &Placement) -> Option<String> {
     lost.map(|out| format!("{} ({})", out.host, out.text)).reduce(|all, host| format!("{all} or {host}"))
 }
 
-fn has_old_agent(view: &View, host: &str) -> bool {
-    view.agent(host).is_some_and(|agent| is_of_0_6(&agent.program))
-}
-
-/// Release 0.6 decides only at a primary's start whether it waits for a backup, and only by `--backups`.
-fn old_primary_waits(view: &View, vm: &Vm, Wanted { vm: name, spec, .. }: &Wanted) -> Option<String> {
-    let primary = vm.sides.iter().find(|replica| replica.state == Phase::Waiting).filter(|_| boots_alone(vm))?;
-    let (host, is_agent_old) = (&primary.host, has_old_agent(view, &primary.host));
-    let steps = match is_agent_old && spec.backups > 0 {
-        true => format!("Start another host, or run it unprotected: lockstep protect {name} --backups 0 --no-wait &&"),
-        false => "To boot it without one:".into(),
-    };
-    (is_agent_old || is_of_0_6(&primary.program))
-        .then(|| format!("release 0.6 on {host} waits for a backup. {steps} lockstep restart {name}"))
-}
-
 fn is_not_running(vm: &Vm, fitting: &Fitting, wanted: &Wanted, anew: &str) -> Option<String> {
     let placement = vm.placement.as_ref().map(|placement| &placement.is);
     let held = vm.register.as_ref().map_or(0, |claim| claim.generation);
@@ -168,7 +150,7 @@ fn is_not_running(vm: &Vm, fitting: &Fitting, wanted: &Wanted, anew: &str) -> Op
         let backup = placement.and_then(|placement| placement.backup.as_ref());
         let primary = placement.and_then(|placement| placement.primary.as_deref());
         if primary.is_some() && (backup.is_some() || boots_alone(vm)) {
-            return old_primary_waits(fitting.view, vm, wanted);
+            return None;
         }
         let reasons = fitting.choose(&Wanted { other: primary, ..*wanted }, None).err()?;
         if primary.is_none() {
@@ -192,10 +174,7 @@ fn is_not_running(vm: &Vm, fitting: &Fitting, wanted: &Wanted, anew: &str) -> Op
     }
     let holder = vm.register.iter().map(|claim| &claim.host_name);
     let hosts = Vec::from_iter(placement.into_iter().flat_map(|placement| placement.hosts()).chain(holder));
-    // Such an agent also waits for the hosts that it has given up.
-    let is_old = responsible(fitting.view, vm).is_some_and(|host| has_old_agent(fitting.view, host));
-    let given_up = placement.filter(|_| is_old).into_iter().flat_map(|it| &it.out).map(|out| &out.host);
-    let (name, silent, hosts) = (wanted.vm, list(hosts.iter().copied().chain(given_up).filter(is_silent)), list(hosts));
+    let (name, silent, hosts) = (wanted.vm, list(hosts.iter().copied().filter(is_silent)), list(hosts));
     let restore = placement.and_then(|placement| placement.restore);
     if placement.is_some_and(|placement| placement.asked) && !silent.is_empty() {
         let has_log = wanted.spec.log.is_some() && restore != Some(held);
@@ -229,36 +208,6 @@ mod tests {
 
     use super::*;
     use crate::records::Replica;
-    use crate::records::placement::Out;
-    use crate::state::Versioned;
-
-    /// The advice for a VM that has run on `a`, the only host that is up.
-    fn advice_on(agent: &str, placement: Placement, sides: Vec<Replica>) -> String {
-        let mut view = View::default();
-        view.hosts.entry("a".into()).or_default().record = Some(Host { program: agent.into(), ..Host::default() });
-        let register = Some(Claim { generation: 2, host: 1, host_name: "a".into(), shared_with: None, control: None });
-        let spec = Some(Versioned { is: Spec { backups: 1, restart: true, ..Spec::default() }, version: 0 });
-        let placement = Some(Versioned { is: Placement { primary: Some("a".into()), ..placement }, version: 0 });
-        view.vms.insert("vm".into(), Vm { register, spec, placement, sides });
-        advice(&view, "vm").unwrap_or_default()
-    }
-
-    #[test]
-    fn the_waits_of_release_0_6_have_a_remedy() {
-        let reboot = |agent, replica: &str| {
-            let (host, program) = ("a".into(), replica.into());
-            let primary = Replica { host, program, role: Role::Waiting, state: Phase::Waiting, ..Replica::default() };
-            advice_on(agent, Placement { boot: Some(2), ..Placement::default() }, vec![primary])
-        };
-        assert!(reboot("0.6.0+1", "0.7.0+2").ends_with("protect vm --backups 0 --no-wait && lockstep restart vm"));
-        assert!(reboot("0.7.0+2", "0.6.0+1").ends_with("without one: lockstep restart vm"));
-        assert_eq!(reboot("0.7.0+2", "0.7.0+2"), "");
-
-        let out = Out { host: "b".into(), agent: Default::default(), why: Why::Lost, times: 1, text: String::new() };
-        let lost = Placement { asked: true, out: vec![out], ..Placement::default() };
-        let names_b = |agent| advice_on(agent, lost.clone(), Vec::new()).starts_with("lost; start b");
-        assert_eq!(["0.6.0+1", "0.7.0+2"].map(names_b), [true, false]);
-    }
 
     #[test]
     fn a_vm_that_cannot_fail_over_is_not_passed_over_in_silence() {

@@ -7,9 +7,9 @@ use std::fmt;
 use lockstep_machine::machine::Backend;
 use lockstep_machine::stock::{self, StockError};
 use lockstep_replication::cpus_match;
-use lockstep_spec::{Card, GATEWAY_LABEL, Guest, LinkKind, Spec};
+use lockstep_spec::{Card, Guest, LinkKind, Spec};
 
-use super::features::{self, Feature};
+use super::features;
 pub use super::processors::{BACKEND_LABEL, shared_cpu};
 use super::processors::{Kind, NO_STOCK_KERNELS, backend, can_mix, instruction_sets};
 use super::times::Times;
@@ -74,12 +74,6 @@ pub enum PlacementError {
     /// The VM has a routed address, and the host's agent cannot move it.
     #[error("its agent cannot move a routed address (--route-command)")]
     NoRoutes,
-    /// The VM has user-mode networking or published ports, which the host's agent does not know.
-    #[error("its agent is of a release without published ports")]
-    NoPorts,
-    /// The VM is to keep the last stretch of its run, and the host's agent does not know that setting.
-    #[error("its agent is of a release without --keep-last")]
-    NoRecordings,
     /// The host is excluded for now.
     #[error("{why}")]
     Out {
@@ -178,11 +172,7 @@ impl<'a> Fitting<'a> {
     fn check_processor(&self, wanted: &Wanted, agent: &Host) -> Result<(), PlacementError> {
         let (first, is_tolerant) = (self.first(wanted), wanted.spec.allow_other_cpu);
         let any_cpu = self.times.needs(wanted.vm).map(|needs| needs.any_cpu);
-        if any_cpu == Some(true) {
-            return features::check(agent, &[Feature::ANY_CPU])
-                .map_err(|lack| PlacementError::Out { why: lack.to_string() });
-        }
-        if any_cpu.is_none() && can_mix(wanted.spec, [first.unwrap_or(agent), agent]) {
+        if any_cpu.unwrap_or_else(|| can_mix(wanted.spec)) {
             return Ok(());
         }
         if let Some(here) = self.cpu(wanted).filter(|here| !cpus_match(here, &agent.cpu, is_tolerant)) {
@@ -240,11 +230,8 @@ impl<'a> Fitting<'a> {
             };
             return Err(PlacementError::Out { why });
         }
-        let image = wanted.spec.guest.as_ref().and_then(|guest| guest.image.as_ref());
-        let lacks = |feature| features::check(agent, &[feature]).is_err();
-        if image.is_some_and(|image| !image.is_file) && lacks(Feature::IMAGES) {
-            return Err(PlacementError::Out { why: "its agent is of a release that cannot fetch images".into() });
-        }
+        let needed = features::needed_by(wanted.spec).unwrap_or_default();
+        features::check(agent, &needed).map_err(|lack| PlacementError::Out { why: lack.to_string() })?;
         let avoided = avoided(self.view, wanted.vm, wanted.spec);
         if let Some(vm) = there.keys().find(|vm| avoided.contains(**vm)) {
             return Err(PlacementError::Avoided { vm: (*vm).into() });
@@ -252,10 +239,6 @@ impl<'a> Fitting<'a> {
         if let Some((key, value)) =
             wanted.spec.require.iter().find(|(key, value)| agent.labels.get(*key) != Some(value))
         {
-            if key == GATEWAY_LABEL.0 {
-                let why = "its agent is of a release that would ignore `internal` and `dns`".into();
-                return Err(PlacementError::Out { why });
-            }
             return Err(PlacementError::Label { key: key.clone(), value: value.clone() });
         }
         let link = wanted.spec.net.as_ref().map(Card::link);
@@ -267,15 +250,6 @@ impl<'a> Fitting<'a> {
         }
         let other = wanted.other.and_then(|other| self.agent(other));
         lan::check(agent, other, wanted.spec).map_err(|why| PlacementError::Out { why })?;
-        if (link == Some(LinkKind::User) || !wanted.spec.publish.is_empty()) && lacks(Feature::PORTS) {
-            return Err(PlacementError::NoPorts);
-        }
-        if wanted.spec.keep.is_some() && lacks(Feature::RECORDINGS) {
-            return Err(PlacementError::NoRecordings);
-        }
-        let mut needed = features::needed_by(wanted.spec).unwrap_or_default();
-        needed.retain(|feature| features::is_announced(*feature));
-        features::check(agent, &needed).map_err(|lack| PlacementError::Out { why: lack.to_string() })?;
         let placement = self.view.vms.get(wanted.vm).and_then(|vm| vm.placement.as_ref());
         if let Some(out) = placement.and_then(|placement| placement.is.out(host)) {
             let left_out = match out.why {
@@ -355,6 +329,12 @@ mod tests {
         assert_eq!([100, 200].map(choice), ["sound", "sick"]);
     }
 
+    /// A VM whose hosts must be equal.
+    fn stock() -> Spec {
+        let guest = Guest { root: Some("/k".into()), options: vec!["--kernel=/k".into()], ..Guest::default() };
+        Spec { guest: Some(guest), ..Spec::default() }
+    }
+
     #[test]
     fn a_pair_has_one_back_end_unless_other_processors_are_allowed() {
         let mut view = View::default();
@@ -365,7 +345,7 @@ mod tests {
             view.hosts.insert(name.into(), HostView { record: Some(host), ..HostView::default() });
         }
         let fits = |first, second, allow_other_cpu| {
-            let wanted = Wanted { vm: "vm", spec: &Spec { allow_other_cpu, ..Spec::default() }, other: Some(first) };
+            let wanted = Wanted { vm: "vm", spec: &Spec { allow_other_cpu, ..stock() }, other: Some(first) };
             Fitting { view: &view, times: &Times::default() }.fits(&wanted, second).map_err(|why| why.to_string())
         };
         assert_eq!(
@@ -415,13 +395,13 @@ mod tests {
             shared_cpu(&view, &spec, &first).map(|cpu| cpu.to_string())
         };
         let (same, older) = ("A family 1 model 1 stepping 2", "A family 1 model 0 stepping 1");
-        let any_model = || Spec { allow_other_cpu: true, ..Spec::default() };
-        let labelled = Spec { require: [("rack".into(), "1".into())].into(), ..Spec::default() };
-        assert_eq!(shared(host(same, "x86-64-v3+aes"), Spec::default()).unwrap(), "x86-64-v3+aes");
+        let any_model = || Spec { allow_other_cpu: true, ..stock() };
+        let labelled = Spec { require: [("rack".into(), "1".into())].into(), ..stock() };
+        assert_eq!(shared(host(same, "x86-64-v3+aes"), stock()).unwrap(), "x86-64-v3+aes");
         assert_eq!(shared(host(same, "x86-64"), labelled).unwrap(), "x86-64-v3+aes+sha");
-        assert_eq!(shared(host(older, "x86-64-v2"), Spec::default()).unwrap(), "x86-64-v3+aes+sha");
+        assert_eq!(shared(host(older, "x86-64-v2"), stock()).unwrap(), "x86-64-v3+aes+sha");
         assert_eq!(shared(host(older, "x86-64-v2+aes"), any_model()).unwrap(), "x86-64-v2+aes");
         assert_eq!(shared(host("B family 1", "x86-64"), any_model()).unwrap(), "x86-64-v3+aes+sha");
-        assert_eq!(shared(host(same, ""), Spec::default()), None);
+        assert_eq!(shared(host(same, ""), stock()), None);
     }
 }

@@ -5,7 +5,6 @@ use lockstep_machine::machine::cpu::Cpu;
 use lockstep_replication::{ReleaseOn, cpus_match};
 use lockstep_spec::{Guest, Spec};
 
-use super::features::{self, Feature};
 use crate::records::Host;
 use crate::state::View;
 
@@ -49,14 +48,9 @@ pub(super) fn instruction_sets(agent: &Host) -> Option<Cpu> {
     agent.instruction_sets.parse().ok()
 }
 
-fn has_any_cpu(agent: &Host) -> bool {
-    features::check(agent, &[Feature::ANY_CPU]).is_ok()
-}
-
-/// Whether these hosts can be the VM's pair, however their processors differ.
-pub(super) fn can_mix(spec: &Spec, hosts: [&Host; 2]) -> bool {
-    hosts.into_iter().all(has_any_cpu)
-        && !spec.guest.as_ref().is_some_and(Guest::is_stock)
+/// Whether any two hosts can be the VM's pair, however their processors differ.
+pub(super) fn can_mix(spec: &Spec) -> bool {
+    !spec.guest.as_ref().is_some_and(Guest::is_stock)
         && spec.log.as_ref().is_none_or(|log| log.release_on != ReleaseOn::Quorum)
 }
 
@@ -72,15 +66,14 @@ fn is_related(spec: &Spec, first: &Host, other: &Host) -> bool {
     cpus_match(&first.cpu, &other.cpu, spec.allow_other_cpu || spec.log.is_some())
 }
 
-/// What all hosts share on which a VM that boots on `first` may run later. `None`: one of them has the previous release.
+/// What all hosts share on which a VM that boots on `first` may run later. `None`: one of them does not say.
 pub fn shared_cpu(view: &View, spec: &Spec, first: &Host) -> Option<Cpu> {
     let level = |agent| instruction_sets(agent).map(|cpu| cpu.level);
     // An image may need the level that equal hosts can give it.
     let keeps_level =
         spec.backups == 0 || labelled(view, spec).any(|it| it.name != first.name && Kind::of(first).matches(it));
-    let is_possible = |agent| {
-        is_related(spec, first, agent) || can_mix(spec, [first, agent]) && !(keeps_level && level(agent) < level(first))
-    };
+    let is_possible =
+        |agent| is_related(spec, first, agent) || can_mix(spec) && !(keeps_level && level(agent) < level(first));
     let mut agents = labelled(view, spec).filter(|agent| is_possible(*agent)).chain([first]);
     agents.try_fold(Cpu::HIGHEST, |shared, agent| Some(shared.shared_with(instruction_sets(agent)?)))
 }
@@ -101,13 +94,7 @@ pub fn boot_cpu(view: &View, vm: &str, spec: &Spec, first: &Host) -> Option<Cpu>
 pub fn needs_any_cpu(view: &View, vm: &str, spec: &Spec, first: &Host) -> bool {
     let is_trusted =
         |it: &Host| Kind::of(first).matches(it) || spec.allow_other_cpu && cpus_match(&first.cpu, &it.cpu, true);
-    chosen_backup(view, vm).is_some_and(|backup| can_mix(spec, [first, backup]) && !is_trusted(backup))
-}
-
-/// Whether `--any-cpu` keeps no host from running a VM that boots on `first`.
-pub fn all_know_any_cpu(view: &View, spec: &Spec, first: &Host) -> bool {
-    !spec.guest.as_ref().is_some_and(Guest::is_stock)
-        && labelled(view, spec).filter(|agent| is_related(spec, first, agent)).all(has_any_cpu)
+    chosen_backup(view, vm).is_some_and(|backup| can_mix(spec) && !is_trusted(backup))
 }
 
 /// Whether a VM's possible hosts differ from this one.
@@ -126,14 +113,13 @@ mod tests {
     use crate::scheduling::times::Times;
     use crate::state::{HostView, Vm};
 
-    /// The first letter of a name is the vendor, and `old` has release 0.5. Later hosts have more memory.
+    /// The first letter of a name is the vendor. Later hosts have more memory.
     fn cluster(names: &[&str]) -> View {
         let mut view = View::default();
         for (name, capacity_mib) in names.iter().zip(1000..) {
-            let labels = (!name.ends_with("old")).then(features::label).into_iter().collect();
             let instruction_sets = if name.starts_with('a') { "x86-64-v3+aes" } else { "x86-64-v2" }.into();
             let (name, cpu) = (name.to_string(), format!("{} family 1", &name[..1]));
-            let host = Host { name: name.clone(), cpu, capacity_mib, labels, instruction_sets, ..Host::default() };
+            let host = Host { name: name.clone(), cpu, capacity_mib, instruction_sets, ..Host::default() };
             view.hosts.insert(name, HostView { record: Some(host), ..HostView::default() });
         }
         view
@@ -149,17 +135,16 @@ mod tests {
 
     #[test]
     fn equal_hosts_come_first_and_others_will_do() {
-        let (view, spec) = (cluster(&["a1", "a2", "b", "c-old"]), Spec::default());
+        let (view, spec) = (cluster(&["a1", "a2", "b"]), Spec::default());
         assert_eq!([None, Some("a2"), Some("b")].map(|other| choose(&view, &spec, other).unwrap()), ["a2", "a1", "a2"]);
-        assert_eq!(choose(&view, &spec, Some("c-old")), None);
         assert_eq!(choose(&view, &logged(ReleaseOn::Quorum), Some("b")), None);
     }
 
     #[test]
     fn a_running_guest_gets_only_hosts_that_can_follow_it() {
-        let (view, spec) = (cluster(&["a", "a-old", "b"]), Spec::default());
+        let (view, spec) = (cluster(&["a", "a2", "b"]), Spec::default());
         for (any_cpu, cpu, expected) in
-            [(false, "x86-64", Some("a-old")), (true, "x86-64", Some("b")), (true, "x86-64-v3", None)]
+            [(false, "x86-64", Some("a2")), (true, "x86-64", Some("b")), (true, "x86-64-v3", Some("a2"))]
         {
             let needs = PairStatus { any_cpu, instruction_sets: Some(cpu.into()), ..PairStatus::default() };
             let fitting = Fitting { view: &view, times: &Times::with_needs([("vm".into(), needs)].into()) };
@@ -180,15 +165,11 @@ mod tests {
 
     #[test]
     fn a_guest_boots_on_what_its_possible_hosts_can_run() {
-        for (names, expected) in [
-            (&["a", "b", "c-old"][..], ("x86-64-v2", true)),
-            (&["a", "a2", "b"], ("x86-64-v3+aes", true)),
-            (&["a", "a-old"], ("x86-64-v3+aes", false)),
-        ] {
+        for (names, expected) in [(&["a", "b"][..], "x86-64-v2"), (&["a", "a2", "b"], "x86-64-v3+aes")] {
             let (view, spec) = (cluster(names), Spec::default());
             let first = view.hosts["a"].record.as_ref().unwrap();
             let cpu = shared_cpu(&view, &spec, first).unwrap().to_string();
-            assert_eq!((&*cpu, all_know_any_cpu(&view, &spec, first)), expected, "{names:?}");
+            assert_eq!(cpu, expected, "{names:?}");
         }
     }
 }

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_spec::Spec;
 
-use super::features::is_before_0_8;
 use super::filter::{Fitting, Wanted, on_host};
 use super::sick_disk::Sickness;
 use super::times::Times;
@@ -50,7 +49,7 @@ fn backups_on<'a>(view: &'a View, host: &str) -> Vec<&'a str> {
         // A primary without an agent may be dead, and then its backup is all that is left.
         let agent = vm.runner().filter(|runner| runner.host != host).and_then(|runner| view.agent(&runner.host));
         let is_managed = vm.placement.as_ref().is_some_and(|it| it.is.primary.as_deref() != Some(host));
-        is_managed && vm.spec.is_some() && agent.is_some_and(|agent| !is_before_0_8(&agent.program))
+        is_managed && vm.spec.is_some() && agent.is_some()
     };
     let mut backups = Vec::from_iter(on_host(view, host).into_keys().filter(can_give_way));
     backups.sort_by_key(|name| !is_placed(&view.vms[*name], host));

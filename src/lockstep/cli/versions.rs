@@ -17,7 +17,6 @@ use super::volume::CatalogueArgs;
 /// List the version of each arbiter, agent, storage node, primary and backup of a cluster.
 ///
 /// A process keeps its version when the program's file is replaced. So this shows what an upgrade has left to do.
-/// Processes of releases 0.2 and 0.3 report the version 0.1.0; the column RELEASE tells them apart.
 ///
 /// A Linux program keeps its kernel until its VM boots again. The VMs that an older release has booted are named below
 /// the table, with the command that restarts them.
@@ -57,8 +56,8 @@ pub fn run(args: VersionsArgs) -> anyhow::Result<ExitCode> {
     let same = all.iter().filter(|process| process.version.as_deref() == Some(own)).count();
     super::print(&format!("{table}{same} of {} run the version of this command, {own}\n", all.len()))?;
     let advice = guests.iter().filter_map(|(vm, booted_by)| kernels::advice(&view, vm, booted_by, own));
-    let lacks = runtime.block_on(versions::lacks_of_nodes(&all));
-    super::print(&advice.chain(lacks.iter().map(ToString::to_string)).map(|line| line + "\n").collect::<String>())?;
+    let outdated = all.iter().filter_map(|process| Some(process.check_release().err()?.to_string()));
+    super::print(&advice.chain(outdated).map(|line| line + "\n").collect::<String>())?;
     Ok(ExitCode::SUCCESS)
 }
 

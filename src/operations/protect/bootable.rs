@@ -6,7 +6,6 @@ use anyhow::{Context, bail, ensure};
 use lockstep_cluster::files;
 use lockstep_cluster::files::{Directory, image_name, images};
 use lockstep_cluster::scheduling::advice::warn_of_first_backup;
-use lockstep_cluster::scheduling::features::all_reboot_alone;
 use lockstep_cluster::scheduling::filter::{Fitting, Wanted};
 use lockstep_cluster::scheduling::times::Times;
 use lockstep_cluster::state::View;
@@ -39,7 +38,7 @@ pub(super) fn check_hosts(view: &View, vm: &str, spec: &Spec, may_lack_backup: b
         && let Err(reasons) = fitting.choose(&wanted(Some(&primary)), spec.backup.as_deref())
     {
         ensure!(may_lack_backup, "`{vm}` is updated only with a backup (--backups), and no host can be one: {reasons}");
-        if view.vms.get(vm).is_none_or(|vm| vm.last_winner().is_none()) || !all_reboot_alone(&view) {
+        if view.vms.get(vm).is_none_or(|vm| vm.last_winner().is_none()) {
             warn_of_first_backup(vm, spec, &reasons);
         }
     }

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_agent_of_release_0_4_gets_a_guest_whose_gateway_it_lacks() {
+    fn a_guest_with_a_gateway_requires_the_label_as_in_release_0_8() {
         let mut view = View::default();
         for (name, label) in [("old", None), ("new", Some(GATEWAY_LABEL))] {
             let labels = label.map(|(key, value)| (key.into(), value.into())).into_iter().collect();
@@ -95,15 +95,11 @@ mod tests {
         ] {
             let spec = with(now).until_boot_of(&with(next)).with_gateway_label();
             assert_eq!(spec.booted().require.is_empty(), next == "--read-only");
-            // Release 0.4 looks only at this.
             assert_eq!(!spec.require.is_empty(), is_kept_away, "{now}, then {next}");
             let (times, wanted) = (Times::default(), Wanted { vm: "vm", spec: &spec, other: None });
             let fitting = Fitting { view: &view, times: &times };
             fitting.fits(&wanted, "new").unwrap();
-            assert_eq!(
-                fitting.fits(&wanted, "old").is_err_and(|why| why.to_string().contains("`internal`")),
-                is_kept_away
-            );
+            assert_eq!(fitting.fits(&wanted, "old").is_err(), is_kept_away);
         }
     }
 }

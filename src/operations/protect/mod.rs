@@ -16,8 +16,6 @@ use std::sync::OnceLock;
 
 use anyhow::{Context, ensure};
 use futures_util::future::LocalBoxFuture;
-use lockstep_cluster::scheduling::features;
-use lockstep_cluster::scheduling::features::Feature;
 use lockstep_cluster::state::View;
 use lockstep_cluster::state::writer::Written;
 use lockstep_image::reference::Reference;
@@ -284,9 +282,6 @@ impl<'a> Request<'a> {
                 "with fewer than three hosts, `{name}` gets no log, and stays down after a power failure. To have it \
                  booted again: lockstep protect {name} --restart on-failure"
             );
-        }
-        if self.restart_policy.is_some() {
-            features::check_all(view, &[Feature::RESTART_POLICIES])?;
         }
         Ok(Some((wanted, networks)))
     }

@@ -2,7 +2,6 @@
 
 use anyhow::{anyhow, bail, ensure};
 use lockstep_cluster::records::placement::Placement;
-use lockstep_cluster::scheduling::features::all_reboot_alone;
 use lockstep_cluster::state::Condition;
 use lockstep_spec::Spec;
 
@@ -82,7 +81,7 @@ pub(super) async fn update(found: &Found<'_>, wanted: Spec, [primary, backup]: H
     // The hosts that its first boot preferred may be gone.
     let anywhere = Spec { primary: primary.map(String::from), backup: backup.map(String::from), ..wanted.clone() };
     let lacks_backup = running.backups > 0 && found.vm.condition() == Condition::Unprotected;
-    bootable::check_hosts(found.view, name, &anywhere, !stops || (lacks_backup && all_reboot_alone(found.view)))?;
+    bootable::check_hosts(found.view, name, &anywhere, !stops || lacks_backup)?;
     if stops {
         let checked = bootable::check_guest(found.view, running, &wanted).await;
         // As text, so that the exit status is that of a failed update and not `run`'s for a missing program.

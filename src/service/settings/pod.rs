@@ -5,8 +5,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use lockstep_cluster::local_system::invocation::COMPOSE;
-use lockstep_cluster::scheduling::features;
-use lockstep_cluster::scheduling::features::Feature;
 use lockstep_compose::{Condition, Project, Restart, Service};
 use lockstep_hypervisor::net::user::membership::{Membership, Networks};
 use lockstep_hypervisor::settings::Table;
@@ -258,13 +256,12 @@ impl<'a> Settings<'a> {
         Ok(pod)
     }
 
-    /// Leaves the keys that earlier releases have ignored out of a pod, if an agent lacks them, or if its VM would boot
-    /// only to get them.
+    /// Leaves the keys that earlier releases have ignored out of a pod, if its VM would boot only to get them.
     pub fn defer_memory_keys(&mut self, managed: &Managed, is_recreated: bool) -> anyhow::Result<()> {
         let effect = "a service beyond its `mem_limit` can still get another one killed";
-        self.defer(managed, is_recreated, Feature::MEMORY_LIMITS, effect, |it| it.memory_limit_mib.take().is_some())?;
+        self.defer(managed, is_recreated, effect, |it| it.memory_limit_mib.take().is_some())?;
         let effect = "`oom_score_adj` does not count yet";
-        self.defer(managed, is_recreated, Feature::OOM_SCORES, effect, |it| it.oom_score_adj.take().is_some())
+        self.defer(managed, is_recreated, effect, |it| it.oom_score_adj.take().is_some())
     }
 
     /// `unset` removes the key from a container, and returns whether it was set.
@@ -272,7 +269,6 @@ impl<'a> Settings<'a> {
         &mut self,
         managed: &Managed,
         is_recreated: bool,
-        feature: Feature,
         effect: &str,
         unset: fn(&mut Container) -> bool,
     ) -> anyhow::Result<()> {
@@ -285,15 +281,11 @@ impl<'a> Settings<'a> {
             return Ok(());
         }
         let runs_without = has_same_size && old.len() == program.containers.len();
-        let remedy = match features::check_all(&view, &[feature]) {
-            Err(lack) => lack.to_string(),
-            Ok(()) if runs_without && !is_recreated => {
-                let services = String::from_iter(program.containers.iter().map(|it| format!(" {}", it.name)));
-                format!("{COMPOSE} up -d --force-recreate{services}")
-            }
-            Ok(()) => return Ok(()),
-        };
-        note!("in `{}`, {effect} ({remedy})", self.vm);
+        if !runs_without || is_recreated {
+            return Ok(());
+        }
+        let services = String::from_iter(program.containers.iter().map(|it| format!(" {}", it.name)));
+        note!("in `{}`, {effect} ({COMPOSE} up -d --force-recreate{services})", self.vm);
         program.containers.iter_mut().for_each(|container| _ = unset(container));
         Ok(())
     }

@@ -36,10 +36,10 @@ pub fn peer(bytes: &[u8]) {
                 assert!(Tree::decode(&tree.encode()).is_ok(), "a tree is read as it is written");
             }
         }
-        3 => drop(entry::read_cold::<Hello>(payload)),
-        4 => drop(entry::read_cold::<Who>(payload)),
-        5 => drop(entry::read_cold::<Join>(payload)),
-        _ => drop(entry::read_cold::<PreVote>(payload)),
+        3 => drop(entry::from_bincode::<Hello>(payload)),
+        4 => drop(entry::from_bincode::<Who>(payload)),
+        5 => drop(entry::from_bincode::<Join>(payload)),
+        _ => drop(entry::from_bincode::<PreVote>(payload)),
     }
 }
 

@@ -64,7 +64,7 @@ impl ScheduleArgs {
             let actual = view.vms.get(vm).map_or_else(|| owner.clone(), |state| Owner::of(vm, state));
             ensure!(actual == owner, "`{vm}` is part of {actual}: write `x-lockstep.snapshots` into its file");
             match self.is_given() {
-                true => Change::prepare(&sessions, &view, actual, &settings, omitted).await.map(Some),
+                true => Change::prepare(&sessions, actual, &settings, omitted).await.map(Some),
                 false => Ok(None),
             }
         })?;

@@ -111,7 +111,8 @@ async fn copy(command: &TransferCommand, known: &Known, transfer: &mut Transfer)
     let (name, nodes) = match command {
         TransferCommand::Export { name, file, .. } => {
             let output = output(file).await?;
-            return Ok(output.write(transfer.read(name).await?).await?);
+            output.write(transfer.read(name).await?).await?;
+            return Ok(());
         }
         TransferCommand::Import { name, file, force, nodes } => {
             let (nodes, check) = (nodes.choose(known).await?, if *force { Check::Nothing } else { Check::Content });

@@ -4,8 +4,6 @@
 use std::fs;
 
 use lockstep_cluster::local_system::invocation::COMPOSE;
-use lockstep_cluster::scheduling::features;
-use lockstep_cluster::scheduling::features::Feature;
 use lockstep_compose::Project;
 use lockstep_hypervisor::files::create_private_directory;
 use lockstep_hypervisor::net::user::membership::Membership;
@@ -81,30 +79,21 @@ impl Settings<'_> {
         if seen.is_empty() {
             remember();
         }
-        let old_agent = features::check_all(&view, &[Feature::of_setting("ulimit")]).err();
-        match (record, old_agent) {
-            (_, Some(_)) if seen.is_empty() => {}
-            (_, Some(old)) => {
-                note!("warning: `{name}` runs without {}: the agent of {} is too old", keys(&ignored), old.host)
-            }
-            (Some(old), None) if !is_recreated && !has_changed && !is_later => {
-                let request = without.request(Mode::NextBoot)?;
-                // Release 0.4 has also left out the volumes of its image.
-                let has_no_volumes = without.without_image_volumes();
-                if request.needs_boot(managed, &old.is.at_next_boot()).await?
-                    && has_no_volumes.request(Mode::NextBoot)?.needs_boot(managed, &old.is).await?
-                {
-                    return Ok(());
-                }
-                if !seen.is_empty() {
-                    note!(
-                        "warning: `{name}` still runs without {}, as in release 0.4. That ends with its next change, \
+        let Some(old) = record.filter(|_| !is_recreated && !has_changed && !is_later) else { return Ok(()) };
+        let request = without.request(Mode::NextBoot)?;
+        // Release 0.4 has also left out the volumes of its image.
+        let has_no_volumes = without.without_image_volumes();
+        if request.needs_boot(managed, &old.is.at_next_boot()).await?
+            && has_no_volumes.request(Mode::NextBoot)?.needs_boot(managed, &old.is).await?
+        {
+            return Ok(());
+        }
+        if !seen.is_empty() {
+            note!(
+                "warning: `{name}` still runs without {}, as in release 0.4. That ends with its next change, \
                          or with: {COMPOSE} up -d --force-recreate {name}",
-                        keys(&ignored)
-                    );
-                }
-            }
-            (_, None) => return Ok(()),
+                keys(&ignored)
+            );
         }
         remember();
         *self = without;

@@ -1,4 +1,4 @@
-//! The label that keeps a VM from agents of 0.4, which compare no features.
+//! The label that the records of VMs with `internal` or `dns` require.
 
 use super::{Guest, Spec};
 
@@ -6,8 +6,8 @@ use super::{Guest, Spec};
 pub const GATEWAY_LABEL: (&str, &str) = ("lockstep-gateway", "0.5");
 
 impl Spec {
-    /// Keeps a VM with `internal` or `dns` from an agent of release 0.4 that comes back later. Its replicas would take
-    /// the guest over, and ignore both. That agent may choose the hosts itself, and only a required label binds it.
+    /// Requires the label for a VM with `internal` or `dns`. Every supported agent has it, but release 0.8 writes this
+    /// requirement too, and the records of both releases must be equal.
     pub fn with_gateway_label(mut self) -> Spec {
         let needs_it =
             |guest: &Guest| guest.parsed_options().is_ok_and(|it| it.vm.is_internal || !it.vm.name_servers.is_empty());
