@@ -106,7 +106,7 @@ impl<N> Core<N> {
     }
 
     /// The last log entry that was applied here.
-    pub fn applied(&self) -> Option<LogId> {
+    pub(crate) fn applied(&self) -> Option<LogId> {
         self.replica.state().applied
     }
 }

@@ -51,12 +51,12 @@ impl Watches {
     }
 
     /// Watches a node's data and existence for one event.
-    pub(crate) fn watch_data(&mut self, watcher: Watcher, path: &str) {
+    pub fn watch_data(&mut self, watcher: Watcher, path: &str) {
         self.set(Table::Data, watcher, path.into(), WatchMode::Once);
     }
 
     /// Watches a node's children for one event.
-    pub(crate) fn watch_children(&mut self, watcher: Watcher, path: &str) {
+    pub fn watch_children(&mut self, watcher: Watcher, path: &str) {
         self.set(Table::Child, watcher, path.into(), WatchMode::Once);
     }
 

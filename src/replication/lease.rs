@@ -40,7 +40,7 @@ impl Lease {
     }
 
     /// `sent_at` of the newest message that the backup is known to have received; 0: none yet.
-    pub fn sent_at(&self) -> u64 {
+    pub(crate) fn sent_at(&self) -> u64 {
         self.sent_at
     }
 

@@ -18,7 +18,7 @@
 //! | [`claim`] | claims a generation at the arbiter, with retries |
 //! | [`output_gate`] | decides which outputs may leave this host |
 //! | [`lease`] | limits how long released outputs may leave |
-//! | [`flow`], [`in_flight`] | count the log data in flight, and stall the vCPU when there is too much of it |
+//! | [`flow`], `in_flight` | count the log data in flight, and stall the vCPU when there is too much of it |
 //! | [`lag`] | slows the primary down when the backup falls behind |
 //! | [`link`] | measures silence and schedules heartbeats |
 //! | [`phase`] | names the states, for status reports |
@@ -34,7 +34,7 @@ pub mod coordinator;
 pub mod cut;
 pub mod fence;
 pub mod flow;
-pub mod in_flight;
+mod in_flight;
 pub mod input;
 pub mod lag;
 pub mod lease;
@@ -290,7 +290,7 @@ impl Default for Settings {
 impl Settings {
     /// How long the peer may take for a step that can last longer than the time-out, ns: to build the machine when a
     /// backup joins, and to take over in a planned switch.
-    pub fn patience_ns(&self) -> u64 {
+    pub(crate) fn patience_ns(&self) -> u64 {
         self.timeout_ns.saturating_mul(5)
     }
 

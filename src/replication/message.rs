@@ -290,7 +290,7 @@ impl Hello {
     }
 
     /// Why `me`, which needs a peer in `role`, cannot work with the sender.
-    pub fn mismatch(&self, me: &Identity, role: Role) -> Option<Refusal> {
+    pub(crate) fn mismatch(&self, me: &Identity, role: Role) -> Option<Refusal> {
         let pair = |ours: &str, theirs: &str| Wanted { ours: ours.into(), theirs: theirs.into() };
         if self.role != role {
             Some(Refusal::Role(self.role))

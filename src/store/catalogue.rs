@@ -377,7 +377,7 @@ impl Catalogue {
     }
 
     /// Changes the chain of a volume from `old` to `next`, and returns the chain that it has now.
-    pub(crate) fn change_chain(&mut self, number: u64, old: &Config, next: Config) -> Result<Config, CatalogueError> {
+    pub fn change_chain(&mut self, number: u64, old: &Config, next: Config) -> Result<Config, CatalogueError> {
         let volume = self.volume_of(number)?;
         if volume.chain == *old {
             (volume.size, volume.chain) = (volume.size.max(next.blocks * BLOCK_BYTES), next);
@@ -387,7 +387,7 @@ impl Catalogue {
 
     /// Lists the snapshots that the head of this chain has. If the volume has another chain now, its head lists them.
     /// Returns the chain that the volume has.
-    pub(crate) fn list_snapshots(
+    pub fn list_snapshots(
         &mut self,
         number: u64,
         chain: &Config,

@@ -70,7 +70,7 @@ impl Authority {
     }
 
     /// Its certificate, in PEM, for everybody who trusts it.
-    pub fn certificate(&self, now: SystemTime) -> Result<String, IssueError> {
+    pub(crate) fn certificate(&self, now: SystemTime) -> Result<String, IssueError> {
         self.certificate_for(now..now + AUTHORITY_TIME)
     }
 

@@ -83,7 +83,7 @@ impl Role {
     }
 
     /// Its name in certificates: a DNS name, so that every implementation of TLS can check it.
-    pub(crate) fn dns_name(self) -> &'static str {
+    pub fn dns_name(self) -> &'static str {
         match self {
             Role::Host => "host.lockstep",
             Role::Storage => "storage.lockstep",

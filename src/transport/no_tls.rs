@@ -15,7 +15,7 @@ pub fn socket(connection: &mut TlsStream) -> &mut TcpStream {
     connection
 }
 
-pub fn defer(_: &mut TlsStream, _: Deferral) {}
+pub(crate) fn defer(_: &mut TlsStream, _: Deferral) {}
 
 pub(crate) fn peer_has(_: &TlsStream, _: Role) -> bool {
     false

@@ -50,7 +50,7 @@ impl Statistics {
     }
 
     /// Times from a change's arrival to its answer, in milliseconds: minimum, mean, maximum.
-    pub fn latency_ms(&self) -> (u64, f64, u64) {
+    pub(crate) fn latency_ms(&self) -> (u64, f64, u64) {
         let requests = self.requests.load(Relaxed);
         if requests == 0 {
             return (0, 0.0, 0);

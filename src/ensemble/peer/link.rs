@@ -109,7 +109,7 @@ impl PeerConnection {
     }
 
     /// Changes whenever the connection is made or lost.
-    pub fn connections(&self) -> watch::Receiver<u64> {
+    pub(crate) fn connections(&self) -> watch::Receiver<u64> {
         self.connections.clone()
     }
 }

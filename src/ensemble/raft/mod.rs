@@ -7,7 +7,7 @@ use crate::member::{Address, MemberId};
 
 pub mod contact;
 pub(crate) mod divergence;
-pub mod election;
+pub(crate) mod election;
 pub mod group;
 pub mod machine;
 pub mod network;

@@ -38,7 +38,7 @@ pub struct Intake {
 }
 
 /// Creates the leader's queue.
-pub fn intake() -> (Intake, Groups) {
+pub(crate) fn intake() -> (Intake, Groups) {
     let (groups, out) = mpsc::channel(QUEUE);
     (Intake { groups, room: Arc::new(Semaphore::new(QUEUE_BYTES)) }, out)
 }

@@ -102,7 +102,7 @@ impl Mailbox {
     }
 
     /// Waits until there may be messages. Cancelling the wait loses nothing.
-    pub async fn woken(&self) {
+    pub(crate) async fn woken(&self) {
         self.wake.notified().await;
     }
 

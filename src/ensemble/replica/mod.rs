@@ -93,7 +93,7 @@ impl Replica {
     }
 
     /// The watches. To lock the state too, lock it first.
-    pub fn watches(&self) -> MutexGuard<'_, Watches> {
+    pub(crate) fn watches(&self) -> MutexGuard<'_, Watches> {
         lock(&self.watches)
     }
 
@@ -109,7 +109,7 @@ impl Replica {
     }
 
     /// Waits for a new proposal. Cancelling the wait loses nothing.
-    pub async fn proposed(&self) {
+    pub(crate) async fn proposed(&self) {
         self.proposed.notified().await;
     }
 

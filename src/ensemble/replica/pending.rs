@@ -132,7 +132,7 @@ impl Pending {
 
     /// Removes proposal `number`, which was carried out, and returns who waits for it. Proposals are carried out in
     /// order, so it is the oldest one, or is not here.
-    pub fn applied(&mut self, number: u64) -> Option<Waiter> {
+    pub(crate) fn applied(&mut self, number: u64) -> Option<Waiter> {
         if number != self.first || self.waiting.is_empty() {
             return None;
         }

@@ -144,7 +144,7 @@ fn within(address: &str, wanted: &str) -> bool {
 }
 
 /// The identity for the credentials `user:password`.
-pub(crate) fn digest_of(credentials: &[u8]) -> Id {
+pub fn digest_of(credentials: &[u8]) -> Id {
     let user = credentials.split(|byte| *byte == b':').next().unwrap_or_default();
     let hash = base64::engine::general_purpose::STANDARD.encode(Sha1::digest(credentials));
     Id { scheme: "digest".into(), id: format!("{}:{hash}", String::from_utf8_lossy(user)) }

@@ -34,7 +34,7 @@ pub trait Observer {
 
 impl Tree {
     /// Applies an entry that the leader of `term` has created. Invalid data has no effect.
-    pub(crate) fn apply_batch(&mut self, term: u64, batch: &Batch, observer: &mut impl Observer) {
+    pub fn apply_batch(&mut self, term: u64, batch: &Batch, observer: &mut impl Observer) {
         let Ok((time_ms, groups)) = batch.read() else { return };
         self.time_ms = self.time_ms.max(time_ms);
         for group in groups.map_while(Result::ok) {
@@ -148,7 +148,7 @@ impl Tree {
 
     /// Forgets the progress of removed members. It is called when a membership entry is applied, so it has the same
     /// effect on every member.
-    pub(crate) fn keep_origins(&mut self, is_member: impl Fn(&Origin) -> bool) {
+    pub fn keep_origins(&mut self, is_member: impl Fn(&Origin) -> bool) {
         let kept = self.origins.iter().filter(|(origin, _)| is_member(origin));
         self.origins = kept.map(|(origin, progress)| (*origin, *progress)).collect();
     }

@@ -109,23 +109,18 @@ impl Tree {
         self.zxid
     }
 
-    /// The time of the last change, in milliseconds since 1970.
-    pub fn time_ms(&self) -> i64 {
-        self.time_ms
-    }
-
     /// The node at `path`.
     pub fn node(&self, path: &str) -> Option<&Arc<Node>> {
         self.nodes.get(path)
     }
 
     /// The number of nodes, including the root and the ensemble's own nodes.
-    pub(crate) fn node_count(&self) -> usize {
+    pub fn node_count(&self) -> usize {
         self.nodes.len()
     }
 
     /// The number of ephemeral nodes.
-    pub(crate) fn ephemeral_count(&self) -> u64 {
+    pub fn ephemeral_count(&self) -> u64 {
         self.ephemerals
     }
 
@@ -145,7 +140,7 @@ impl Tree {
     }
 
     /// Containers that are to be deleted.
-    pub(crate) fn spent_containers(&self) -> impl Iterator<Item = &Arc<str>> {
+    pub fn spent_containers(&self) -> impl Iterator<Item = &Arc<str>> {
         self.containers.iter().filter(|path| self.node(path).is_some_and(|node| node.is_spent()))
     }
 

@@ -83,7 +83,7 @@ impl Node {
     }
 
     /// Whether it is a container that is to be deleted.
-    pub(crate) fn is_spent(&self) -> bool {
+    pub fn is_spent(&self) -> bool {
         self.container && self.creates > 0 && self.children.is_empty()
     }
 }

@@ -10,7 +10,7 @@ use crate::wire::stat::Stat;
 
 impl Tree {
     /// The node at `path`. In queries, the empty path means the root.
-    pub fn asked(&self, path: &str) -> Result<&Arc<Node>, Code> {
+    pub(crate) fn asked(&self, path: &str) -> Result<&Arc<Node>, Code> {
         self.node(if path.is_empty() { "/" } else { path }).ok_or(Code::NoNode)
     }
 

@@ -97,7 +97,7 @@ impl<'a> Reader<'a> {
 
     /// A `vector`. `read` reads an element, which has at least `least` bytes. If the length is negative, the vector is
     /// empty.
-    pub fn vector<T>(
+    pub(crate) fn vector<T>(
         &mut self,
         least: usize,
         mut read: impl FnMut(&mut Self) -> Result<T, JuteError>,

@@ -126,7 +126,7 @@ impl Session {
     }
 
     /// The server no longer keeps the output below `to`. Returns the gap, if the client has missed any output.
-    pub fn gap(&mut self, to: u64) -> Option<(u64, u64)> {
+    pub(crate) fn gap(&mut self, to: u64) -> Option<(u64, u64)> {
         let from = self.position.unwrap_or(to);
         self.position = Some(from.max(to));
         (to > from).then_some((from, to))

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 use std::sync::{Mutex, Once, PoisonError};
 
 /// `Ctrl-]`.
-pub const ESCAPE: u8 = 0x1d;
+pub(crate) const ESCAPE: u8 = 0x1d;
 
 /// The terminal's settings before raw mode. Static, so that the panic hook can restore them.
 static BEFORE: Mutex<Option<Termios>> = Mutex::new(None);

@@ -40,7 +40,7 @@ pub enum DialError {
 
 impl DialError {
     /// Whether it is useless to try again.
-    pub fn is_final(&self) -> bool {
+    pub(crate) fn is_final(&self) -> bool {
         match self {
             DialError::NotLockstep | DialError::Version(_) => true,
             DialError::Refused(refusal) => !matches!(refusal, Refusal::Busy(_) | Refusal::Superseded),

@@ -117,7 +117,7 @@ impl Image {
     }
 
     /// The medium only takes whole blocks of this size.
-    pub fn align(&self) -> u64 {
+    pub(crate) fn align(&self) -> u64 {
         self.align
     }
 
@@ -352,7 +352,7 @@ impl Image {
     }
 
     /// The first range at or after `from` that may contain data other than zeros.
-    pub fn data_from(&self, from: u64) -> io::Result<Option<(u64, u64)>> {
+    pub(crate) fn data_from(&self, from: u64) -> io::Result<Option<(u64, u64)>> {
         self.medium.data_from(from)
     }
 

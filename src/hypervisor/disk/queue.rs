@@ -508,7 +508,7 @@ impl Queue {
     }
 
     /// Changes that are not executed, running or not, and their bytes.
-    pub fn unexecuted(&self) -> (usize, usize) {
+    pub(crate) fn unexecuted(&self) -> (usize, usize) {
         (self.unexecuted, self.unexecuted_bytes)
     }
 

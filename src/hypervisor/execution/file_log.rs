@@ -161,7 +161,7 @@ pub struct SourceBookmark {
 
 impl FileSource<File> {
     /// The place before the entry that the machine takes next.
-    pub fn bookmark(&self) -> SourceBookmark {
+    pub(crate) fn bookmark(&self) -> SourceBookmark {
         SourceBookmark { reader: self.reader.bookmark(), next: self.next.clone(), taken: self.taken }
     }
 
@@ -222,7 +222,7 @@ impl<R: Read> FileSource<R> {
     }
 
     /// Where the replay has ended before the log, because only one capture was wanted.
-    pub fn stopped_at(&self) -> Option<Moment> {
+    pub(crate) fn stopped_at(&self) -> Option<Moment> {
         self.stopped_at
     }
 

@@ -1,5 +1,5 @@
 //! Implementations of the machine's interface: a [recorder] that runs it live, a [replayer], and one that switches
-//! between the two ([role_switch]).
+//! between the two (`role_switch`).
 
 pub mod captures;
 mod digest_times;

@@ -204,7 +204,7 @@ impl Connection {
     }
 
     /// The number of bytes transferred.
-    pub fn traffic(&self) -> Traffic {
+    pub(crate) fn traffic(&self) -> Traffic {
         self.traffic
     }
 

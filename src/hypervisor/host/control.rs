@@ -621,7 +621,7 @@ impl Rate {
     }
 
     /// The rate of the last full second.
-    pub fn per_second(&mut self) -> u64 {
+    pub(crate) fn per_second(&mut self) -> u64 {
         let elapsed = self.began.elapsed().as_nanos() as u64;
         if elapsed >= 1_000_000_000 {
             self.per_second = (u128::from(self.bytes) * 1_000_000_000 / u128::from(elapsed)) as u64;

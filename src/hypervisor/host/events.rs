@@ -105,7 +105,7 @@ impl Event {
     }
 
     /// The same for a change of the copies of the VM's volume.
-    pub fn of_volume(before: &Summary, now: &Summary, host: &str, at_ms: u64) -> Option<Self> {
+    pub(crate) fn of_volume(before: &Summary, now: &Summary, host: &str, at_ms: u64) -> Option<Self> {
         let volume = now.volume.as_ref().filter(|_| now.volume != before.volume)?;
         let what = match volume.is_degraded() {
             true => What::DiskDegraded,

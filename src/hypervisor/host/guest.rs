@@ -271,7 +271,7 @@ impl Guest {
     }
 
     /// The vCPU thread replays the other host's log from now on. Its own log ended at `position`.
-    pub fn parked(&mut self, incoming: Arc<Incoming>, position: Encoder) {
+    pub(crate) fn parked(&mut self, incoming: Arc<Incoming>, position: Encoder) {
         self.mode = Mode::Replaying(incoming);
         self.position = Some(position);
     }

@@ -82,7 +82,7 @@ impl Incoming {
     }
 
     /// An empty log for the machine with these safepoints that has executed the first `entries` entries.
-    pub fn from_entry(safepoints: Safepoints, entries: u64) -> Arc<Self> {
+    pub(crate) fn from_entry(safepoints: Safepoints, entries: u64) -> Arc<Self> {
         let state = State {
             entries: VecDeque::new(),
             next: entries,

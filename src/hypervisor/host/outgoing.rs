@@ -37,7 +37,7 @@ pub struct Batch {
 }
 
 /// Entries and their bytes, in the order of [`Kind::ALL`].
-pub type Totals = [Total; Kind::ALL.len()];
+pub(crate) type Totals = [Total; Kind::ALL.len()];
 
 #[derive(Default)]
 struct State {
@@ -238,7 +238,7 @@ impl Outgoing {
     }
 
     /// What was logged here so far, by kind.
-    pub fn totals(&self) -> Totals {
+    pub(crate) fn totals(&self) -> Totals {
         self.state().totals
     }
 

@@ -90,7 +90,7 @@ fn empty() -> Vec<u8> {
 
 /// Encodes chunks.
 #[derive(Debug)]
-pub struct Packer {
+pub(crate) struct Packer {
     /// The current chunk, not compressed.
     chunk: Vec<u8>,
     /// The current record of pages, to which the next page may be added.

@@ -209,7 +209,7 @@ impl Source {
     }
 
     /// Sends nothing more, and does not affect the guest any more.
-    pub fn cancel(&mut self) {
+    pub(crate) fn cancel(&mut self) {
         self.cancel.set();
         self.schedule.cancel();
         self.sent.close();

@@ -81,7 +81,7 @@ impl Addresses {
     }
 
     /// The packets that announce the guest; none if no address is known.
-    pub fn announcement(&self) -> Packets {
+    pub(crate) fn announcement(&self) -> Packets {
         let mut packets = Packets::new();
         let Some(mac) = self.mac else { return packets };
         let source: &[_] = if self.arp_addresses.is_empty() { self.source.as_slice() } else { &[] };

@@ -10,7 +10,7 @@
 //! | [`tap`], [`socket`] | the two kinds of link |
 //! | [`received`] | packets that wait for the guest |
 //! | [`replayed`] | packets that a replayed guest has sent and that the primary may not have sent |
-//! | [`forwarded`] | packets that the old host forwards after a switch-over |
+//! | `forwarded` | packets that the old host forwards after a switch-over |
 //! | [`announce`] | announces the guest's location by gratuitous ARP and RARP |
 //! | [`user`] | networking without privileges: published ports, outgoing connections, tunnels |
 //! | `lan` | an address on the hosts' LAN beside that |

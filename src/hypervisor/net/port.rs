@@ -371,7 +371,7 @@ impl Port {
     }
 
     /// After [`follow`](Self::follow): waits for packets that still arrive here for the guest.
-    pub async fn forwarded(&self) -> Packets {
+    pub(crate) async fn forwarded(&self) -> Packets {
         loop {
             {
                 let mut state = self.state();

@@ -51,7 +51,7 @@ impl Shown {
 
 /// All threads that exist.
 #[derive(Clone, Default)]
-pub struct Threads {
+pub(crate) struct Threads {
     /// The address of the registers of each thread, by its number.
     known: BTreeMap<u32, u64>,
     running: u32,
@@ -67,11 +67,6 @@ impl Threads {
         self.known.insert(shown.number, shown.address);
         // Not only at a switch: a replay that skips to a preemption may not see that.
         self.running = shown.number;
-    }
-
-    /// The number of the running thread.
-    pub fn running(&self) -> u32 {
-        self.running
     }
 
     /// The address of its registers, unless it has ended.

@@ -71,7 +71,7 @@ impl Header {
         if is_valid { Ok((header, files)) } else { Err(invalid()) }
     }
 
-    pub fn file_bytes(&self) -> u64 {
+    pub(crate) fn file_bytes(&self) -> u64 {
         self.kernel_bytes.saturating_add(self.initrd_bytes)
     }
 

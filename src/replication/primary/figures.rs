@@ -32,7 +32,7 @@ impl Primary {
 
     /// Whether the vCPU may append to the log; `false` between [`Action::Stall`](super::Action::Stall) and
     /// [`Action::Resume`](super::Action::Resume).
-    pub fn may_append(&self) -> bool {
+    pub(crate) fn may_append(&self) -> bool {
         !self.flow.is_stalled()
     }
 }

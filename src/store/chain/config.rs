@@ -48,7 +48,7 @@ impl Config {
     }
 
     /// The node from which this one gets its records.
-    pub fn predecessor(&self, node: NodeId) -> Option<NodeId> {
+    pub(crate) fn predecessor(&self, node: NodeId) -> Option<NodeId> {
         let index = self.members.iter().position(|member| member.node == node)?;
         index.checked_sub(1).map(|before| self.members[before].node)
     }

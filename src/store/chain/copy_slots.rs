@@ -13,7 +13,7 @@ const SHORT_RECORDS: u64 = 10_000;
 
 /// A copy that a node makes, or could begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct CopyNeed {
+pub struct CopyNeed {
     /// How many whole copies the volume has.
     pub copies: usize,
     /// How many of the volume's records the node lacks.
@@ -28,7 +28,7 @@ impl CopyNeed {
 
 /// See the module. Volumes are known by their numbers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct CopySlots {
+pub struct CopySlots {
     waiting: BTreeMap<u64, CopyNeed>,
     granted: BTreeMap<u64, CopyNeed>,
 }

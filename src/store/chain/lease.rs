@@ -54,7 +54,7 @@ impl Lease {
     }
 
     /// This node promises another one to stay in the present epoch.
-    pub fn promise(&mut self, now: u64, node: NodeId) {
+    pub(crate) fn promise(&mut self, now: u64, node: NodeId) {
         self.promised.insert(node, now + self.promise_ns());
     }
 
@@ -65,7 +65,7 @@ impl Lease {
     }
 
     /// Whether another node has promised it in this epoch.
-    pub fn has_answered(&self, node: NodeId) -> bool {
+    pub(crate) fn has_answered(&self, node: NodeId) -> bool {
         self.answered.contains_key(&node)
     }
 
@@ -81,7 +81,7 @@ impl Lease {
     }
 
     /// Whether no promise of an earlier epoch keeps this node from taking part in the present one.
-    pub fn is_free(&mut self, now: u64) -> bool {
+    pub(crate) fn is_free(&mut self, now: u64) -> bool {
         self.earlier.retain(|_, end| *end > now);
         self.earlier.is_empty() && now >= self.quiet_until
     }

@@ -114,7 +114,7 @@ impl Manager {
     }
 
     /// Other nodes shall keep the volume now. Whoever takes one away also takes it out of the chain.
-    pub(crate) fn set_nodes(&mut self, nodes: &[NodeId]) {
+    pub fn set_nodes(&mut self, nodes: &[NodeId]) {
         nodes.clone_into(&mut self.nodes);
     }
 
@@ -135,12 +135,12 @@ impl Manager {
     }
 
     /// Says whether this manager's node may begin the copy that it [needs](Self::copy_need).
-    pub(crate) fn set_copy_slot(&mut self, has_slot: bool) {
+    pub fn set_copy_slot(&mut self, has_slot: bool) {
         self.has_copy_slot = has_slot;
     }
 
     /// The copy that this manager's node makes, or would begin at once if it had a slot.
-    pub(crate) fn copy_need(&self, now: u64, config: &Config) -> Option<CopyNeed> {
+    pub fn copy_need(&self, now: u64, config: &Config) -> Option<CopyNeed> {
         let me = self.me?;
         let source = config.members.iter().find(|member| member.complete && self.serves(now, config, member));
         let is_needed = match config.member(me) {
@@ -177,7 +177,7 @@ impl Manager {
     }
 
     /// This manager's node has left the chain because its disk is an earlier image. The arbiter holds this mark.
-    pub(crate) fn on_gone_back(&mut self, now: u64, mark: Version) {
+    pub fn on_gone_back(&mut self, now: u64, mark: Version) {
         let histories = self.histories.get_or_insert_default();
         (histories.mark, histories.gone_back_at) = (mark, Some(now));
     }

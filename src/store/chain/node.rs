@@ -303,7 +303,7 @@ impl Node {
     }
 
     /// Says whether the next requests may use the headroom of full disks, because their client was promised room.
-    pub(crate) fn set_promised(&mut self, is_promised: bool) {
+    pub fn set_promised(&mut self, is_promised: bool) {
         self.serving.is_promised = is_promised;
     }
 

@@ -40,7 +40,7 @@ pub enum Next<V> {
 
 /// What client and server have agreed on.
 #[derive(Clone, Copy, Debug)]
-pub struct Handshake {
+pub(crate) struct Handshake {
     no_zeroes: bool,
     /// Whether the client gets structured replies.
     pub structured: bool,

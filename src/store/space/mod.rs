@@ -173,7 +173,7 @@ impl FileSystem {
     }
 
     /// The most bytes of disposable data of this kind. `None`: it has none.
-    pub fn budget(&self, kind: Kind) -> Option<u64> {
+    pub(crate) fn budget(&self, kind: Kind) -> Option<u64> {
         match kind {
             Kind::History => Some(self.limits.history.unwrap_or(self.size / 4)),
             Kind::Recordings => Some(self.limits.recordings.unwrap_or(self.size / 10)),

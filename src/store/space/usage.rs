@@ -36,7 +36,7 @@ pub struct Usage {
     pub used_bytes: u64,
     /// Those that would give way at once.
     pub reclaimable_bytes: u64,
-    /// See [`FileSystem::budget`].
+    /// See `FileSystem::budget`.
     pub budget_bytes: Option<u64>,
 }
 

@@ -104,7 +104,7 @@ impl Session {
         }
     }
 
-    pub fn has_output(&self) -> bool {
+    pub(crate) fn has_output(&self) -> bool {
         !self.received.messages.is_empty()
     }
 

@@ -357,7 +357,7 @@ impl Devices {
     }
 
     /// Packets that the network card has buffers for.
-    pub fn packet_room(&self, memory: &Memory) -> usize {
+    pub(crate) fn packet_room(&self, memory: &Memory) -> usize {
         self.nic.as_ref().map_or(0, |nic| nic.room(memory))
     }
 

@@ -93,7 +93,7 @@ impl Pit {
     }
 
     /// Period of channel 0 in nanoseconds, at least `MIN_PERIOD_NS`; 0 while no periodic mode (2, 3) is programmed.
-    pub fn period_ns(&self) -> u64 {
+    pub(crate) fn period_ns(&self) -> u64 {
         let channel = &self.channels[0];
         if !channel.loaded || !matches!(channel.mode, 2 | 3) {
             return 0;

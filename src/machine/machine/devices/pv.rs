@@ -53,7 +53,7 @@ impl Pv {
     }
 
     /// How far the wall clock (nanoseconds since 1970 UTC) is ahead of the guest's clock, as the guest knows it.
-    pub fn wall_offset_ns(&self) -> u64 {
+    pub(crate) fn wall_offset_ns(&self) -> u64 {
         self.wall_offset_ns
     }
 

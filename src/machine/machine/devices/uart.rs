@@ -118,7 +118,7 @@ impl Uart {
     }
 
     /// Bytes transmitted since they were last cleared.
-    pub fn transmitted(&mut self) -> &mut Vec<u8> {
+    pub(crate) fn transmitted(&mut self) -> &mut Vec<u8> {
         self.serial.writer_mut()
     }
 

@@ -107,7 +107,7 @@ impl Vcpu {
     }
 
     /// The guest-physical address behind a virtual one; `None` if the guest has mapped nothing there.
-    pub fn physical(&self, address: u64) -> Option<u64> {
+    pub(crate) fn physical(&self, address: u64) -> Option<u64> {
         self.processor.physical(address)
     }
 }

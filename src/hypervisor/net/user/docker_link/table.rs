@@ -74,7 +74,7 @@ impl Table {
     }
 
     /// For a packet that has arrived at `stand_in`: the address under which its VM gets it.
-    pub fn inbound(&mut self, stand_in: &StandIn, packet: &[u8]) -> Option<Ipv4Addr> {
+    pub(crate) fn inbound(&mut self, stand_in: &StandIn, packet: &[u8]) -> Option<Ipv4Addr> {
         let ip = Ip::of(packet).filter(|ip| ip.to == stand_in.endpoint.ip)?;
         let is_sender = |address: &&Ipv4Addr| {
             let Endpoint { network, mac, .. } = &self.containers[address];

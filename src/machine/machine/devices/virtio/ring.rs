@@ -124,7 +124,7 @@ impl Ring {
 
     /// How many chains the driver has made available. Never more than the queue has entries, even if the driver claims
     /// more.
-    pub fn available(&self, memory: &Reach) -> usize {
+    pub(crate) fn available(&self, memory: &Reach) -> usize {
         self.queue.as_ref().map_or(0, |queue| match queue.avail_idx(memory, Ordering::Acquire) {
             Ok(index) => (index - Wrapping(queue.next_avail())).0.min(queue.size()).into(),
             Err(_) => 0,

@@ -18,7 +18,7 @@ pub const SLOT_BYTES: u64 = 64 << 10;
 /// The offsets of the stack in a slot.
 pub(crate) const STACK: Range<u64> = 32 << 10..SLOT_BYTES;
 /// The most stubs of one machine.
-pub const SLOTS: usize = 64;
+pub(crate) const SLOTS: usize = 64;
 /// The most calls in a mailbox.
 pub const MOST_CALLS: usize = 512;
 /// The offset of the filter's `sock_fprog` in the page of code. Its instructions follow.

@@ -138,7 +138,7 @@ impl Stubs {
         })
     }
 
-    /// The file of [`Source::Extra`](super::physical::Source::Extra), and its mapping.
+    /// The file of `Source::Extra`, and its mapping.
     pub fn extra(&self) -> (Arc<File>, Arc<MmapRegion>) {
         (self.extra_file.clone(), self.extra.clone())
     }
