@@ -293,7 +293,7 @@ fn a_record_follows_its_process_and_ends_with_it(kind: Kind) {
     let listed = || ensemble.record::<Host>(node);
     eventually("the host is listed", || listed().filter(|listed| *listed == host(1, "a host")));
     let shown = ensemble.prints(&["hosts"]);
-    assert!(shown.contains("a host  0.1.0  0     0         512 of 4096 MiB  a kind  rack=7"), "{shown}");
+    assert!(shown.contains("a host  0.8.0  0     0         512 of 4096 MiB  a kind  rack=7"), "{shown}");
     for used in [600, 700, 800] {
         told.send_modify(|host| host.used_mib = used);
         eventually("a change is listed", || listed().filter(|listed| listed.used_mib == used));

@@ -155,7 +155,7 @@ impl Guest {
     }
 
     /// Lets `machine` replay the log from `incoming`. The last clock value that the guest has read is `clock_ns`.
-    pub fn replica(
+    pub(super) fn replica(
         machine: AnyMachine,
         tap: Option<Tap>,
         incoming: Arc<Incoming>,

@@ -91,7 +91,7 @@ impl Settings<'_> {
         if !seen.is_empty() {
             note!(
                 "warning: `{name}` still runs without {}, as in release 0.4. That ends with its next change, \
-                         or with: {COMPOSE} up -d --force-recreate {name}",
+                 or with: {COMPOSE} up -d --force-recreate {name}",
                 keys(&ignored)
             );
         }
