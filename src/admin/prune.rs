@@ -56,12 +56,11 @@ impl Needs {
     }
 
     /// An update makes its new root image from the container image, so that is needed too.
-    fn add_guest(&mut self, guest: &Guest, user: &str) -> anyhow::Result<()> {
+    fn add_guest(&mut self, guest: &Guest, user: &str) {
         self.add_roots(guest.image.as_ref().map(|image| image.id), user);
-        let of_pod = guest.program().with_context(|| user.to_owned())?.containers.into_iter().map(|it| it.image);
+        let of_pod = guest.program().containers.iter().map(|it| it.image.clone());
         let names = of_pod.chain([guest.image.as_ref().and_then(|image| image.origin.clone()), guest.root.clone()]);
         self.names.extend(names.flatten().map(|name| (name, user.into())));
-        Ok(())
     }
 
     async fn add_cluster(&mut self, arbiter: &ArbiterUri) -> anyhow::Result<()> {
@@ -69,6 +68,7 @@ impl Needs {
         if let Some((path, _)) = view.unreadable.first() {
             bail!("its record {path} cannot be read");
         }
+        view.check_specs(|_, _| true)?;
         let known = Known::read(catalogue::open(arbiter)?).await?;
         // The log of a VM that runs has the image of its replica.
         let runs = |vm: &str| view.vms.get(vm).and_then(|vm| vm.runner()?.image).is_some();
@@ -80,16 +80,16 @@ impl Needs {
             let snapshots = Snapshots::open(&reader::open(arbiter)?).await?;
             for snapshot in snapshots.list().await?.iter().filter(|it| !it.images.is_empty()) {
                 let (user, settings) = (format!("the snapshot {}", snapshot.name), snapshots.settings(snapshot).await?);
-                settings.vms.values().flat_map(|vm| &vm.spec.guest).try_for_each(|it| self.add_guest(it, &user))?;
+                settings.vms.values().flat_map(|vm| &vm.spec.guest).for_each(|it| self.add_guest(it, &user));
             }
         }
         for (name, vm) in &view.vms {
             let user = format!("the VM `{name}`");
             if let Some(spec) = vm.spec.as_ref().map(|spec| &spec.is) {
                 if let Some(guest) = spec.rolled_back().and_then(|previous| previous.guest) {
-                    self.add_guest(&guest, &format!("a rollback of `{name}`"))?;
+                    self.add_guest(&guest, &format!("a rollback of `{name}`"));
                 }
-                spec.guest.iter().chain(&spec.at_next_boot().guest).try_for_each(|it| self.add_guest(it, &user))?;
+                spec.guest.iter().chain(&spec.at_next_boot().guest).for_each(|it| self.add_guest(it, &user));
             }
             self.add_roots(vm.sides.iter().filter_map(|replica| replica.image), &user);
         }

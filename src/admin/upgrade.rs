@@ -26,7 +26,7 @@ use lockstep_hypervisor::output::print;
 use lockstep_hypervisor::output::wait::Wait;
 use lockstep_hypervisor::process::runtime;
 use lockstep_operations::orders::Managed;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 use lockstep_transport::program_version;
 use lockstep_transport::roster::{Kind, Roster};
 use tokio::time::{Instant, sleep, timeout};
@@ -153,7 +153,7 @@ impl Upgrade {
     async fn set_backups(&mut self, name: &str, backups: u32) -> anyhow::Result<()> {
         let write = async |managed: &Managed| {
             let spec = managed.specified(name)?.0;
-            Ok(managed.writer.specify(name, (&Spec { backups, ..spec.is }, Some(spec.version)), None).await?)
+            Ok(managed.writer.specify(name, (&VmSpec { backups, ..spec.is }, Some(spec.version)), None).await?)
         };
         self.managed.write(write).await?;
         let wanted = if backups > 0 { Condition::Protected } else { Condition::Unprotected };

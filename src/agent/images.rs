@@ -21,7 +21,7 @@ use lockstep_image::cache;
 use lockstep_image::roots::{RootId, Roots};
 use lockstep_machine::machine::root_index;
 use lockstep_os::task;
-use lockstep_spec::{Guest, Spec};
+use lockstep_spec::{Guest, VmSpec};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::Instant;
@@ -158,7 +158,8 @@ impl Images {
         });
         needs.into_iter().for_each(|need| _ = self.search(view, need));
         let before = self.needed.send_replace(ids.clone());
-        if of_snapshots.is_some() {
+        // A record that cannot be read may name any image.
+        if of_snapshots.is_some() && view.check_specs(|_, _| false).is_ok() {
             self.space.keep_images(&before | &ids);
         }
         if !before.is_subset(&ids) {
@@ -189,7 +190,7 @@ impl Images {
     }
 
     /// The root image for a new replica of `vm`.
-    pub(super) fn root(&mut self, view: &View, vm: &Vm, origin: &Origin, spec: &Spec) -> Root {
+    pub(super) fn root(&mut self, view: &View, vm: &Vm, origin: &Origin, spec: &VmSpec) -> Root {
         let guest = spec.guest.as_ref();
         let (file, specified) = (own_file(guest), guest.and_then(|guest| guest.image.as_ref()).map(|image| image.id));
         let id = match origin {

@@ -18,7 +18,7 @@ use lockstep_cluster::state::{View, Vm};
 use lockstep_hypervisor::host::exit_report::write_atomically;
 use lockstep_hypervisor::net::user::entry::{Entry, Hosts, Open};
 use lockstep_os::task;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 use lockstep_transport::timer::Pulse;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -34,7 +34,7 @@ const RETRY: Duration = Duration::from_secs(1);
 pub const TRIED_LABEL: &str = "lockstep-ports";
 
 /// The VMs whose ports are to be open. Clients of a guest that has ended for good are refused.
-pub fn published(view: &View) -> impl Iterator<Item = (&String, &Vm, &Spec)> {
+pub fn published(view: &View) -> impl Iterator<Item = (&String, &Vm, &VmSpec)> {
     view.vms.iter().filter_map(|(name, vm)| {
         let spec = &vm.spec.as_ref()?.is;
         let has_ended = vm.placement.as_ref().is_some_and(|placement| placement.is.ended.is_some());
@@ -42,9 +42,14 @@ pub fn published(view: &View) -> impl Iterator<Item = (&String, &Vm, &Spec)> {
     })
 }
 
+/// A VM's ports as `--publish` takes them.
+fn written(spec: &VmSpec) -> Vec<String> {
+    spec.publish.iter().map(ToString::to_string).collect()
+}
+
 /// Stands for all ports that are to be open. It is empty if there are none.
 pub fn fingerprint(view: &View) -> String {
-    let all = Vec::from_iter(published(view).map(|(name, _, spec)| format!("{name}/{}", spec.publish.join(" "))));
+    let all = Vec::from_iter(published(view).map(|(name, _, spec)| format!("{name}/{}", written(spec).join(" "))));
     if all.is_empty() { String::new() } else { format!("{:016x}", xxh3_64(all.join("\n").as_bytes())) }
 }
 
@@ -80,18 +85,18 @@ impl Ingress {
         for (name, vm) in &mut self.vms {
             let spec = wanted[name].1;
             let hears = hears_broadcasts(spec.address().as_ref());
-            vm.open.retain(|(ports, drops), _| spec.publish.contains(ports) && *drops == hears);
+            vm.open.retain(|(ports, drops), _| written(spec).contains(ports) && *drops == hears);
         }
         // The tasks that are stopped close their sockets, whose ports may be wanted again.
         tokio::task::yield_now().await;
-        let failures = |(name, (vm, spec)): (&String, (&Vm, &Spec))| {
-            let of_all = |error: anyhow::Error| [(spec.publish.join(" "), error.to_string())].into();
+        let failures = |(name, (vm, spec)): (&String, (&Vm, &VmSpec))| {
+            let of_all = |error: anyhow::Error| [(written(spec).join(" "), error.to_string())].into();
             (name.clone(), self.open(name, vm, spec).unwrap_or_else(of_all))
         };
         wanted.into_iter().map(failures).filter(|(_, closed)| !closed.is_empty()).collect()
     }
 
-    fn open(&mut self, name: &str, vm: &Vm, spec: &Spec) -> anyhow::Result<BTreeMap<String, String>> {
+    fn open(&mut self, name: &str, vm: &Vm, spec: &VmSpec) -> anyhow::Result<BTreeMap<String, String>> {
         let published = match self.vms.remove(name) {
             Some(published) => published,
             None => {
@@ -104,7 +109,7 @@ impl Ingress {
         let now: Vec<String> = vm.sides.iter().map(|replica| replica.control.clone()).collect();
         consoles.send_if_modified(|before| std::mem::replace(before, now) != *before);
         let (address, mut closed) = (spec.address(), BTreeMap::new());
-        for ports in spec.ports() {
+        for ports in &spec.publish {
             let key = (ports.to_string(), hears_broadcasts(address.as_ref()));
             if let std::collections::btree_map::Entry::Vacant(place) = open.entry(key) {
                 // Even an attempt could have the port at the moment when the container wants it.
@@ -112,7 +117,7 @@ impl Ingress {
                     closed.insert(ports.to_string(), format!("{ports} is left to a container of Docker"));
                     continue;
                 }
-                match ports::open(&ports, address.as_ref()) {
+                match ports::open(ports, address.as_ref()) {
                     Ok(listeners) => {
                         listeners.iter().for_each(|listener| note!("`{name}`: {listener}"));
                         place.insert(

@@ -6,15 +6,15 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::process::Stdio;
 
-use lockstep_spec::options;
 use lockstep_spec::program::Variable;
+use lockstep_spec::stored;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 
 /// For a program of another release: takes the variables out of its arguments, which then expect the result as standard
 /// input. That is a configuration file.
 pub(super) fn take_variables(arguments: &mut Vec<String>) -> Option<Vec<u8>> {
     let of_guest = arguments.split_off(arguments.iter().position(|word| word == "--").unwrap_or(arguments.len()));
-    let variables: Vec<String> = options::take_variables(arguments).iter().map(Variable::to_string).collect();
+    let variables: Vec<String> = stored::take_variables(arguments).iter().map(Variable::to_string).collect();
     arguments.extend((!variables.is_empty()).then(|| "--config=/dev/stdin".into()).into_iter().chain(of_guest));
     // JSON's lists of strings are also TOML's, except for this character.
     let list = serde_json::to_string(&variables).expect("strings can be written").replace('\x7f', "\\u007f");

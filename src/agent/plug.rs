@@ -8,7 +8,7 @@ use std::process::Stdio;
 
 use lockstep_hypervisor::net::tap;
 #[doc(inline)]
-pub use lockstep_spec::launch::ROUTER;
+pub use lockstep_spec::card::ROUTER;
 use nix::net::if_::InterfaceFlags;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;

@@ -251,7 +251,7 @@ impl ProcessTable {
         write_atomically(&path, &bytes).map_err(|source| ProcessTableError::Write { path, source })
     }
 
-    /// Notes that a name belongs to the VM with this [id](lockstep_spec::Spec::id). Deletes what an earlier VM of that
+    /// Notes that a name belongs to the VM with this [id](lockstep_spec::VmSpec::id). Deletes what an earlier VM of that
     /// name has left here.
     pub(super) fn identify(&mut self, vm: &str, id: u32) -> io::Result<()> {
         if self.ids.insert(vm.into(), id) == Some(id) {

@@ -12,7 +12,7 @@ use lockstep_cluster::state::{View, Vm};
 use lockstep_hypervisor::host::exit_report::ExitReport;
 use lockstep_hypervisor::status::Role;
 use lockstep_replication::phase::Phase;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 
 /// A process that an agent has started on its host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -142,7 +142,7 @@ pub enum What {
         /// Where it gets the guest from.
         origin: Origin,
         /// The VM's specification.
-        spec: Box<Spec>,
+        spec: Box<VmSpec>,
     },
     /// Report that this host cannot run the replica that is placed on it.
     Decline {
@@ -284,7 +284,7 @@ fn stays(vm: &Vm, me: &str) -> bool {
 }
 
 /// Why there is no room for a VM next to the VMs in `there`; `None` if there is.
-fn no_room(view: &View, me: &str, there: &BTreeMap<&str, u64>, vm: &str, spec: &Spec) -> Option<PlacementError> {
+fn no_room(view: &View, me: &str, there: &BTreeMap<&str, u64>, vm: &str, spec: &VmSpec) -> Option<PlacementError> {
     let avoided = avoided(view, vm, spec);
     if let Some(other) = there.keys().find(|other| avoided.contains(**other)) {
         return Some(PlacementError::Avoided { vm: (*other).into() });
@@ -298,7 +298,7 @@ fn no_room(view: &View, me: &str, there: &BTreeMap<&str, u64>, vm: &str, spec: &
 struct Case<'a> {
     me: &'a str,
     vm: &'a Vm,
-    spec: &'a Spec,
+    spec: &'a VmSpec,
     placement: &'a Placement,
     started: Option<&'a Started>,
     /// The generation below which an earlier VM of this name has run.

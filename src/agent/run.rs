@@ -8,7 +8,7 @@ use lockstep_cluster::local_system::load;
 use lockstep_cluster::local_system::shutdown::has_begun;
 use lockstep_cluster::scheduling::features;
 use lockstep_cluster::state::watcher::Following;
-use lockstep_spec::GATEWAY_LABEL;
+use lockstep_spec::stored::GATEWAY_LABEL;
 use lockstep_store::space::reclaim::Reclaimer;
 use tokio::sync::mpsc;
 

@@ -110,7 +110,7 @@ impl Scheduler {
                 continue;
             }
             let mut new = row.clone();
-            if row.owner.vms(view).is_empty() && row.needs_snapshot(now()) {
+            if row.owner.is_down(view) && row.needs_snapshot(now()) {
                 // The schedule of a project that is down rests.
                 let progress = &mut new.progress;
                 (progress.due, progress.answered) = (row.next_after(now()), progress.requested);

@@ -9,8 +9,8 @@ use lockstep_cluster::files::Directory;
 use lockstep_cluster::local_system::supervisor::is_own_program_installed;
 use lockstep_cluster::scheduling::processors::{boot_cpu, needs_any_cpu};
 use lockstep_cluster::state::View;
+use lockstep_spec::card::Link;
 use lockstep_spec::launch::{Handover, Start};
-use lockstep_spec::{Card, Guest, LinkKind};
 use lockstep_transport::roster::{self, Kind};
 
 use super::driver::Driver;
@@ -32,10 +32,10 @@ impl Driver {
         let (vm, number, boot) = (slot.vm.as_str(), slot.number, slot.boot);
         // Hosts that are down may run the guest later.
         let view = &absent_hosts::added_to(view, &self.sessions).await;
-        let link = spec.routed_address().map(LinkKind::Routed).or(spec.net.as_ref().map(Card::link));
-        let tap = matches!(link, Some(LinkKind::Bridge | LinkKind::Routed(_))).then(|| plug::device_of(self.me(), vm));
+        let link = spec.routed_address().map(Link::Routed).or(spec.net.as_ref().map(|card| card.link().clone()));
+        let tap = matches!(link, Some(Link::Bridge | Link::Routed(_))).then(|| plug::device_of(self.me(), vm));
         match (&tap, link, &self.settings.bridge) {
-            (Some(device), Some(LinkKind::Routed(_)), _) => plug::plug_routed(device).await?,
+            (Some(device), Some(Link::Routed(_)), _) => plug::plug_routed(device).await?,
             (Some(device), _, Some(bridge)) => plug::plug(device, bridge).await?,
             _ => {}
         }
@@ -80,7 +80,7 @@ impl Driver {
             }
             Origin::Primary { .. } => Start::Backup,
             Origin::Log { .. } => {
-                spec.guest.iter().flat_map(Guest::pair_options).for_each(|word| add(&[word]));
+                Handover::pair_words(spec).iter().for_each(|word| add(&[word]));
                 Start::Restore
             }
         };

@@ -58,7 +58,8 @@ impl Driver {
             self.report("the published ports", kept);
         }
         self.images.look(&view);
-        let ports = || ingress::published(&view).flat_map(|(.., spec)| spec.ports()).map(|it| it.to_string()).collect();
+        let ports =
+            || ingress::published(&view).flat_map(|(.., spec)| &spec.publish).map(|it| it.to_string()).collect();
         let tried = self.taken_ports.look(ports);
         // An ingress of release 0.7 writes only this report, which names no holders.
         let mut unreachable = self.processes.closed_ports();

@@ -16,7 +16,7 @@ use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_cluster::state::View;
 use lockstep_operations::orders::Managed;
 use lockstep_operations::protect::BeforeWrite;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::timeout;
 
@@ -138,7 +138,7 @@ impl Safeguard {
     }
 
     /// See [`BeforeWrite`].
-    async fn snapshot_if_new(&self, view: &View, vm: &str, wanted: &Spec, boots: bool) {
+    async fn snapshot_if_new(&self, view: &View, vm: &str, wanted: &VmSpec, boots: bool) {
         if self.has_nothing_to_save() && !self.earlier.iter().any(|it| it.is_default) {
             return;
         }
@@ -288,7 +288,7 @@ impl BeforeWrite for Safeguard {
         &'a self,
         view: &'a View,
         vm: &'a str,
-        wanted: &'a Spec,
+        wanted: &'a VmSpec,
         boots: bool,
     ) -> LocalBoxFuture<'a, ()> {
         Box::pin(self.snapshot_if_new(view, vm, wanted, boots))

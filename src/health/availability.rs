@@ -36,7 +36,7 @@ pub(super) fn of_vm(
     let (vm, subject) = (&seen.view.vms[name], Subject::Vm(name.clone()));
     let findings = Vec::from_iter(findings.iter().filter(|finding| finding.subject == subject));
     let whole = of_machine(seen, vm, health, &findings);
-    let program = services::program(vm).unwrap_or_default();
+    let program = vm.program();
     if program.containers.is_empty() {
         let check = vm.runner().and_then(|runner| status_of(&seen.figures, runner)?.health);
         return vec![(name.clone(), if whole == Availability::Up { of_check(check) } else { whole })];

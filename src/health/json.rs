@@ -5,7 +5,7 @@ use lockstep_cluster::scheduling::advice::advice;
 use lockstep_cluster::state::replica_status::{Figures, lag, status_of};
 use lockstep_cluster::state::{HostView, View, Vm};
 use lockstep_hypervisor::host::events::Event;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 use serde_json::{Value, json};
 
 use super::summary::Summary;
@@ -70,17 +70,17 @@ pub(crate) fn vm_json(view: &View, name: &str, vm: &Vm, figures: &Figures) -> Va
         "advice": advice(view, name),
         "sides": vm.sides.iter().map(replica).collect::<Vec<_>>(),
     });
-    set_specs(&mut json, vm, Spec::without_secrets);
+    set_specs(&mut json, vm, VmSpec::without_secrets);
     json
 }
 
 /// Sets the specifications in the object of a VM, as they are `shown`.
-pub fn set_specs(json: &mut Value, vm: &Vm, shown: fn(Spec) -> Spec) {
+pub fn set_specs(json: &mut Value, vm: &Vm, shown: fn(&VmSpec) -> Value) {
     let spec = vm.spec.as_ref().map(|spec| &spec.is);
-    let running = spec.filter(|spec| spec.next_boot.is_some()).map(|spec| Spec { next_boot: None, ..spec.clone() });
-    json["spec"] = json!(spec.map(Spec::at_next_boot).map(shown));
-    json["running_spec"] = json!(running.map(shown));
-    json["previous_spec"] = json!(spec.and_then(Spec::rolled_back).map(shown));
+    let running = spec.filter(|spec| spec.next_boot.is_some()).map(|spec| VmSpec { next_boot: None, ..spec.clone() });
+    json["spec"] = json!(spec.map(VmSpec::at_next_boot).as_ref().map(shown));
+    json["running_spec"] = json!(running.as_ref().map(shown));
+    json["previous_spec"] = json!(spec.and_then(VmSpec::rolled_back).as_ref().map(shown));
 }
 
 /// An event for programs.

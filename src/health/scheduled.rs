@@ -15,7 +15,7 @@ use super::finding::{Finding, Problem, Subject};
 pub(super) async fn ask(sessions: &Arc<Sessions>, view: &View) -> anyhow::Result<Vec<Finding>> {
     let (_, rows) = table(sessions).read_if_changed(Some(0)).await?.unwrap_or_default();
     let (_, checks) = checks::table(sessions).read_if_changed(Some(0)).await?.unwrap_or_default();
-    let active = rows.values().filter(|row| !row.owner.vms(view).is_empty());
+    let active = rows.values().filter(|row| !row.owner.is_down(view));
     Ok(active.flat_map(|row| findings(row, row.location().and_then(|it| checks.get(it)), now())).collect())
 }
 

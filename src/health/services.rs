@@ -7,24 +7,19 @@ use lockstep_cluster::state::replica_status::{Figures, status_of};
 use lockstep_cluster::state::{View, Vm};
 use lockstep_hypervisor::status::Health;
 use lockstep_hypervisor::status::services::ServiceStatus;
-use lockstep_spec::program::Program;
 
 use super::finding::Problem;
 
-pub(super) fn program(vm: &Vm) -> Option<Program> {
-    vm.spec.as_ref()?.is.guest.as_ref()?.program().ok()
-}
-
 /// The project of Compose to which a VM belongs.
 pub(super) fn project(vm: &Vm) -> Option<String> {
-    Some(program(vm)?.service?.split_once('/')?.0.into())
+    Some(vm.program().own_service()?.project.clone())
 }
 
 /// What the kernels of shared VMs say about their services, by VM.
 pub(super) async fn ask(view: &View, figures: &Figures, timeout: Duration) -> BTreeMap<String, Vec<ServiceStatus>> {
     let questions = view.vms.iter().map(async |(name, vm)| {
-        let runner = vm.runner().filter(|runner| status_of(figures, runner).is_some())?;
-        program(vm).filter(|program| !program.containers.is_empty())?;
+        let runner =
+            vm.runner().filter(|runner| status_of(figures, runner).is_some() && !vm.program().containers.is_empty())?;
         Some((name.clone(), runner.port().status(timeout).await.ok()?.services))
     });
     futures_util::future::join_all(Vec::from_iter(questions)).await.into_iter().flatten().collect()
@@ -38,7 +33,7 @@ pub(super) fn problem(status: &ServiceStatus) -> Option<Problem> {
 
 /// The services that the last boot has left down.
 pub(super) fn left_down(vm: &Vm, shown: &[ServiceStatus]) -> Vec<Problem> {
-    let (program, project) = (program(vm).unwrap_or_default(), project(vm).unwrap_or_default());
+    let (program, project) = (vm.program(), project(vm).unwrap_or_default());
     let has_not_run = |name: &str| shown.iter().any(|it| it.name == name && !it.is_running && it.end.is_none());
     let down = program.skipped_at_boot().filter(|it| has_not_run(&it.name) && !program.is_job(&it.name));
     down.map(|it| Problem::ServiceLeftDown { project: project.clone(), service: it.name.clone() }).collect()
@@ -46,10 +41,15 @@ pub(super) fn left_down(vm: &Vm, shown: &[ServiceStatus]) -> Vec<Problem> {
 
 /// Whether each service of a VM runs and passes its health check. One that was not observed is left out.
 pub(super) fn are_up(vm: &Vm, figures: &Figures, shown: &[ServiceStatus]) -> BTreeMap<String, bool> {
-    let Program { containers, service, .. } = program(vm).unwrap_or_default();
-    let own = service.filter(|_| containers.is_empty()).and_then(|label| Some(label.split_once('/')?.1.to_owned()));
+    let containers = &vm.program().containers;
+    let own = vm.program().own_service().filter(|_| containers.is_empty()).map(|service| service.name.clone());
     let Some(runner) = vm.runner() else {
-        return containers.into_iter().map(|container| container.name).chain(own).map(|name| (name, false)).collect();
+        return containers
+            .iter()
+            .map(|container| container.name.clone())
+            .chain(own)
+            .map(|name| (name, false))
+            .collect();
     };
     let passes = |health: Option<Health>| health.is_none_or(|health| health == Health::Healthy);
     let own = own.zip(status_of(figures, runner).map(|status| passes(status.health)));

@@ -37,7 +37,7 @@ impl Summary {
         });
         Summary {
             image: image.or(told.image),
-            ports: spec.into_iter().flat_map(|spec| spec.publish.clone()).chain(told.ports).collect(),
+            ports: spec.into_iter().flat_map(|spec| &spec.publish).map(ToString::to_string).chain(told.ports).collect(),
             uptime_ms,
             ended: vm.placement.as_ref().and_then(|placement| placement.is.ended.clone()),
         }

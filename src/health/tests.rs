@@ -10,11 +10,12 @@ use lockstep_cluster::records::{Host, Replica};
 use lockstep_cluster::state::{HostView, Versioned, View, Vm};
 use lockstep_hypervisor::status::services::ServiceStatus;
 use lockstep_hypervisor::status::{
-    ArbiterStatus, GuestState, Health, LogKindStatus, LogNodeStatus, LogStatus, Role, Status,
+    ArbiterStatus, GuestState, Health, LogKindStatus, LogNodeStatus, LogStatus, Role, SafeModeCause, SnapshotStatus,
+    Status,
 };
-use lockstep_hypervisor::status::{SafeModeCause, SnapshotStatus};
 use lockstep_replication::phase::Phase;
-use lockstep_spec::{Guest, Log, Spec};
+use lockstep_spec::protection::MachineLog;
+use lockstep_spec::{Guest, VmSpec};
 use lockstep_store::catalogue::{NodeRecord, Owner};
 use lockstep_store::chain::config::Config;
 use lockstep_store::chain::node::{self, Standing};
@@ -62,10 +63,10 @@ fn cluster(hosts: usize) -> Observation {
         let part = VolumeState { chain: volume.chain.clone(), status, reads: 0 };
         seen.nodes.get_mut(&since).unwrap().volumes.insert(volume.number, part);
     }
-    let log = Some(Log { quorum: String::new(), release_on: lockstep_replication::ReleaseOn::Both });
+    let log = Some(MachineLog { quorum: "2/3".parse().unwrap(), release_on: lockstep_replication::ReleaseOn::Both });
     let mut vm = Vm {
         register: Some(Claim { generation: 1, host: 1, host_name: "a".into(), shared_with: None, control: None }),
-        spec: Some(Versioned { is: Spec { backups: 1, memory_mib: 64, log, ..Spec::default() }, version: 0 }),
+        spec: Some(Versioned { is: VmSpec { backups: 1, memory_mib: 64, log, ..VmSpec::default() }, version: 0 }),
         placement: Some(Versioned::default()),
         sides: Vec::new(),
     };
@@ -206,7 +207,10 @@ fn the_host_with_the_only_current_copy_is_named_as_the_one_to_start() {
 fn a_host_without_a_link_to_the_vms_lan_is_not_counted_on() {
     let without_link = |host: &str| {
         after(|seen| {
-            let guest = lockstep_spec::Guest { options: vec!["--address=dhcp".into()], ..Default::default() };
+            let guest = lockstep_spec::Guest {
+                options: lockstep_spec::options::Options::parse(&["--address=dhcp".into()]).unwrap().into(),
+                ..Default::default()
+            };
             vm(seen).spec.as_mut().unwrap().is.guest = Some(guest);
             let agent = Arc::make_mut(&mut seen.view).hosts.get_mut(host).unwrap().record.as_mut().unwrap();
             agent.labels.insert("lan-dhcp".into(), "no: eth1 has no link".into());
@@ -293,7 +297,12 @@ fn a_service_that_a_boot_has_left_down_is_a_notice_unless_it_is_a_job_or_was_sto
     let options = "--compose-service=shop/db --pod=db:restart=always --pod=db:after=completed:job --pod=job:image=x \
                    --pod=web:image=x --pod=off:image=x --pod-started=db --pod-started=job --pod-started=web";
     let health = after(|seen| {
-        let guest = Guest { options: options.split(' ').map(String::from).collect(), ..Guest::default() };
+        let guest = Guest {
+            options: lockstep_spec::options::Options::parse(&Vec::from_iter(options.split(' ').map(String::from)))
+                .unwrap()
+                .into(),
+            ..Guest::default()
+        };
         vm(seen).spec.as_mut().unwrap().is.guest = Some(guest);
         let unstarted = |name| serde_json::from_value::<ServiceStatus>(json!({ "name": name })).unwrap();
         seen.services.insert("db".into(), ["db", "job", "web", "off"].map(unstarted).into());
@@ -649,7 +658,12 @@ fn services_that_share_a_vm_are_counted_singly() {
     let options = "--compose-service=shop/db --pod=db:restart=always --pod=web:restart=always --pod=job:image=x \
                    --pod-started=db --pod-started=web --pod-started=job";
     let mut seen = cluster(3);
-    let guest = Guest { options: options.split(' ').map(String::from).collect(), ..Guest::default() };
+    let guest = Guest {
+        options: lockstep_spec::options::Options::parse(&Vec::from_iter(options.split(' ').map(String::from)))
+            .unwrap()
+            .into(),
+        ..Guest::default()
+    };
     vm(&mut seen).spec.as_mut().unwrap().is.guest = Some(guest);
     assert!(headline(&seen).text.starts_with("No service is up. No answer: "));
     let services = json!([

@@ -18,8 +18,9 @@ use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_machine::stock;
 use lockstep_spec::boot as program;
 use lockstep_spec::boot::{LinuxBoot, Unkept};
+use lockstep_spec::card::Card;
 use lockstep_spec::kernel::address_argument;
-use lockstep_spec::launch::{Card, Guest, Launch, Processor, Root};
+use lockstep_spec::launch::{GuestKind, Launch, Processor, Root};
 
 /// The boot of the VM `name`, whose launch has been [checked](Launch::check). `disk`: its disk, opened.
 pub fn boot(name: &str, launch: &Launch, disk: Option<&DiskPort>, unkept: Unkept) -> anyhow::Result<Boot> {
@@ -28,7 +29,7 @@ pub fn boot(name: &str, launch: &Launch, disk: Option<&DiskPort>, unkept: Unkept
     let name_servers = launch.card.as_ref().map_or(&[][..], Card::name_servers);
     let arguments = || launch.arguments.join(" ") + &addresses(net.as_ref(), name_servers);
     let (what, image, command_line, root) = match &launch.guest {
-        Guest::Application(name) => {
+        GuestKind::Application(name) => {
             lockstep_guests::check_not_removed(name, &launch.arguments)?;
             match lockstep_guests::find(name) {
                 Some(app) => {
@@ -43,8 +44,8 @@ pub fn boot(name: &str, launch: &Launch, disk: Option<&DiskPort>, unkept: Unkept
                 None => (name.clone(), read_image(Path::new(name))?, arguments(), None),
             }
         }
-        Guest::Elf(path) => (path.display().to_string(), read_image(path)?, arguments(), None),
-        Guest::Linux { root, kernel } => {
+        GuestKind::Elf(path) => (path.display().to_string(), read_image(path)?, arguments(), None),
+        GuestKind::Linux { root, kernel } => {
             let linux = linux_program(launch, root, disk, unkept)?;
             let command_line = linux_command_line(launch, &linux, kernel.is_none(), net.as_ref(), name_servers, &lan);
             anyhow::ensure!(
@@ -55,14 +56,14 @@ pub fn boot(name: &str, launch: &Launch, disk: Option<&DiskPort>, unkept: Unkept
             let what = kernel.as_ref().map_or("the Linux program".into(), |path| path.display().to_string());
             (what, image, command_line, Some(linux.root))
         }
-        Guest::Stock { root } => {
+        GuestKind::Stock { root } => {
             let address = net.as_ref().map(|net| address_argument(net, name_servers)).transpose()?.flatten();
             let kernel = launch.options.program.read_kernel(root.as_deref(), &launch.arguments, address.as_deref())?;
             let image = launch.options.program.kernel_image(&kernel, launch.memory_mib)?;
             stock::check_host()?;
             ("the stock kernel".into(), image, addresses(net.as_ref(), &[]), None)
         }
-        Guest::Booted { .. } => bail!("`{name}` has no guest to boot"),
+        GuestKind::Booted { .. } => bail!("`{name}` has no guest to boot"),
     };
     let length = command_line.len();
     ensure!(length <= MAX_COMMAND_LINE, "the guest's arguments are {length} bytes long (at most {MAX_COMMAND_LINE})");

@@ -11,7 +11,7 @@ use lockstep_cluster::state::Vm;
 use lockstep_hypervisor::process::runtime;
 use lockstep_image::reference::Reference;
 use lockstep_image::store::Pulled;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 use lockstep_store::catalogue::Known;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -25,7 +25,7 @@ use super::update::stop_quietly;
 struct Unchanged;
 
 impl Change for Unchanged {
-    fn apply(&self, _: &mut Spec) -> anyhow::Result<()> {
+    fn apply(&self, _: &mut VmSpec) -> anyhow::Result<()> {
         Ok(())
     }
 
@@ -110,6 +110,10 @@ pub async fn order_start(managed: &Managed, name: &str) -> anyhow::Result<Vm> {
 
 /// Begins the removal of a VM that has ended, with its machine log. With a `grace`, any other VM is stopped first.
 pub async fn begin_removal(managed: &mut Managed, name: &str, grace: Option<Duration>) -> anyhow::Result<()> {
+    let view = managed.view()?;
+    if grace.is_none() && view.unreadable_specs.contains_key(name) {
+        view.check_spec(name)?;
+    }
     await_verdict(managed, name).await?;
     let vm = managed.vm(&*managed.view()?, name)?.clone();
     if !vm.sides.is_empty() || (vm.spec.is_some() && !vm.stays_down()) {

@@ -21,7 +21,7 @@ use lockstep_cluster::state::{Condition, Versioned, View, Vm, addresses, console
 use lockstep_hypervisor::output::wait::Wait;
 use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::status::{GuestState, Role};
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 use tokio::time::{Instant, timeout};
 
 /// How long a VM must be down without an explanation before it is reported as lost.
@@ -174,7 +174,7 @@ impl Managed {
 
     /// The specification of a VM, and its placement on hosts.
     #[allow(clippy::type_complexity, reason = "a pair of what one VM's nodes hold")]
-    pub fn specified(&self, name: &str) -> anyhow::Result<(Versioned<Spec>, Option<Versioned<Placement>>)> {
+    pub fn specified(&self, name: &str) -> anyhow::Result<(Versioned<VmSpec>, Option<Versioned<Placement>>)> {
         let view = self.view()?;
         let vm = self.vm(&view, name)?;
         let spec = vm.spec.clone();
@@ -323,8 +323,7 @@ fn arrived(vm: &Vm, before: &Vm, name: &str, until: Until, has_run: bool) -> any
                 return Err(failure(format!("`{name}` no longer runs: {end}"), advice));
             }
             (None, Some(error)) if !is_old => {
-                let program = vm.spec.as_ref().and_then(|spec| spec.is.guest.as_ref()?.program().ok());
-                let advice = match program.is_some_and(|program| program.service.is_some()) {
+                let advice = match vm.program().service.is_some() {
                     true => "The agents keep trying; to correct it, edit the file and repeat `compose up`".into(),
                     false => format!("The agents keep trying; to correct it: lockstep protect {name} …"),
                 };
@@ -417,7 +416,7 @@ mod tests {
     fn a_vm_that_is_starting_is_not_said_to_run_nowhere() {
         let mut view = View::default();
         view.hosts.entry("a".into()).or_default().record = Some(Host { capacity_mib: 1000, ..Host::default() });
-        let spec = Some(Versioned { is: Spec { backups: 0, ..Spec::default() }, version: 0 });
+        let spec = Some(Versioned { is: VmSpec { backups: 0, ..VmSpec::default() }, version: 0 });
         let mut says = |placement: Option<Placement>, generation: u64, awaits_boot| {
             let claim = Claim { generation, host: 1, host_name: "a".into(), shared_with: None, control: None };
             let placement = placement.map(|is| Versioned { is, version: 0 });

@@ -11,7 +11,7 @@ use lockstep_image::cache;
 use lockstep_image::roots::{RootId, Roots};
 use lockstep_image::tree::{Data, Kind, Tree};
 use lockstep_machine::machine::root_index;
-use lockstep_spec::{Guest, Spec};
+use lockstep_spec::{Guest, VmSpec};
 
 /// Bytes of two files that are compared at a time.
 const CHUNK_BYTES: u64 = 256 << 10;
@@ -84,7 +84,7 @@ pub fn first_difference(one: &Tree, other: &Tree) -> io::Result<Option<PathBuf>>
 }
 
 /// The files of a VM's root image.
-pub async fn files_of(view: &View, spec: &Spec) -> anyhow::Result<Tree> {
+pub async fn files_of(view: &View, spec: &VmSpec) -> anyhow::Result<Tree> {
     let guest = spec.guest.as_ref().context("it has no guest")?;
     let file = root_here(view, guest, guest.image.as_ref().context("it has no image")?.id).await?;
     Ok(lockstep_machine::image::open(&file)?.1)

@@ -2,6 +2,7 @@
 //! have no restart policy.
 
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -14,8 +15,8 @@ use lockstep_hypervisor::output::print;
 use lockstep_hypervisor::output::wait::Wait;
 use lockstep_hypervisor::process::signalled;
 use lockstep_hypervisor::status::services::ServiceStatus;
-use lockstep_spec::Spec;
-use lockstep_spec::program::{Container, Program};
+use lockstep_spec::VmSpec;
+use lockstep_spec::program::Container;
 use tokio::time::sleep;
 
 use super::orders::Managed;
@@ -41,18 +42,14 @@ async fn order(managed: &Managed, vm: &str, verb: &str, container: &str) -> anyh
 }
 
 /// Changes which containers start at a boot, for all guests of the record alike.
-pub fn marked(mut spec: Spec, change: impl Fn(&mut Vec<String>)) -> Spec {
+pub fn marked(mut spec: VmSpec, change: impl Fn(&mut Vec<String>)) -> VmSpec {
     let mut changed = None;
-    for guest in spec.guests_mut() {
-        let Some(mut options) = guest.parsed_options().ok().filter(|it| !it.program.containers.is_empty()) else {
-            continue;
-        };
-        let program = &mut options.program;
+    for guest in spec.guests_mut().filter(|guest| !guest.program().containers.is_empty()) {
+        let program = &mut Arc::make_mut(&mut guest.options).program;
         change(&mut program.started);
         program.started.sort();
         program.started.dedup();
         program.started.clone_from(changed.get_or_insert_with(|| program.started.clone()));
-        guest.options = options.words();
     }
     spec
 }
@@ -72,13 +69,9 @@ pub async fn mark(managed: &Managed, vm: &str, change: impl Fn(&mut Vec<String>)
     managed.renewed().await
 }
 
-fn program(vm: &Vm) -> Program {
-    vm.spec.as_ref().and_then(|spec| spec.is.guest.as_ref()?.program().ok()).unwrap_or_default()
-}
-
 /// The states of the services that a boot skips. Empty if the VM is down or does not say.
 async fn ask(vm: &Vm, timeout: Duration) -> Vec<ServiceStatus> {
-    let skipped = Vec::from_iter(program(vm).skipped_at_boot().map(|container| container.name.clone()));
+    let skipped = Vec::from_iter(vm.program().skipped_at_boot().map(|container| container.name.clone()));
     let Some(runner) = vm.runner().filter(|_| !skipped.is_empty()) else { return Vec::new() };
     let all = runner.port().status(timeout).await.map(|status| status.services);
     all.unwrap_or_default().into_iter().filter(|service| skipped.contains(&service.name)).collect()
@@ -102,7 +95,7 @@ pub struct Interrupted(Vec<Container>);
 impl Interrupted {
     /// Those that run now, or ran when the VM was stopped. If it does not say, those for whose end no other one waits.
     pub async fn of(vm: &Vm) -> Self {
-        let (program, shown) = (program(vm), ask(vm, ANSWER_TIMEOUT).await);
+        let (program, shown) = (vm.program(), ask(vm, ANSWER_TIMEOUT).await);
         let mut skipped = Vec::from_iter(program.skipped_at_boot().cloned());
         skipped.retain(|Container { name, .. }| {
             shown.iter().find(|it| it.name == *name).map_or_else(|| !program.is_job(name), |it| it.is_running)

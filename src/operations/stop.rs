@@ -12,7 +12,7 @@ use lockstep_hypervisor::control::commands::{NotAccepted, Ports};
 use lockstep_hypervisor::output::wait::Wait;
 use lockstep_hypervisor::status::{GuestState, Role};
 use lockstep_hypervisor::stop::WritesLost;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 use tokio::time::{sleep, timeout};
 
 use super::orders::{Managed, Until, guest_state};
@@ -153,7 +153,7 @@ pub(super) async fn end_restores(name: &str, managed: &Managed, vm: &Vm) -> anyh
 async fn keep_down(
     name: &str,
     managed: &Managed,
-    spec: &Versioned<Spec>,
+    spec: &Versioned<VmSpec>,
     Versioned { is: placement, version }: &Versioned<Placement>,
 ) -> anyhow::Result<bool> {
     // A primary that is starting is not listed yet, and may still boot the guest. Only its agent knows of it.

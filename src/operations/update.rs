@@ -8,7 +8,7 @@ use lockstep_cluster::records::placement::Placement;
 use lockstep_cluster::state::Vm;
 use lockstep_cluster::state::writer::Written;
 use lockstep_hypervisor::output::print;
-use lockstep_spec::{Spec, difference};
+use lockstep_spec::{VmSpec, difference};
 
 use super::orders::{Managed, NotStarted, Until};
 use super::protect::Request;
@@ -65,7 +65,7 @@ pub async fn update(
 }
 
 /// Prints how two specifications of a VM differ. Returns whether they do.
-pub fn print_changes(name: &str, old: &Spec, new: &Spec) -> anyhow::Result<bool> {
+pub fn print_changes(name: &str, old: &VmSpec, new: &VmSpec) -> anyhow::Result<bool> {
     let lines: String = difference::between(old, new).iter().map(|line| format!("{name}: {line}\n")).collect();
     print(&if lines.is_empty() { format!("{name}: nothing changes\n") } else { lines.clone() })?;
     Ok(!lines.is_empty())
@@ -85,10 +85,10 @@ pub async fn stop_quietly(managed: &mut Managed, name: &str, grace: Duration) ->
 pub async fn go_back(
     managed: &mut Managed,
     name: &str,
-    [failed, old]: [&Spec; 2],
+    [failed, old]: [&VmSpec; 2],
     grace: Duration,
 ) -> anyhow::Result<()> {
-    let old = Spec { next_boot: None, ..old.clone() };
+    let old = VmSpec { next_boot: None, ..old.clone() };
     let unchanged = |managed: &Managed| {
         let (spec, placement) = managed.specified(name)?;
         ensure!(difference::between(failed, &spec.is.at_next_boot()).is_empty(), "another command has changed it");

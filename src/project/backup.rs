@@ -9,7 +9,7 @@ use lockstep_backup::export::{self, Manifest};
 use lockstep_cluster::local_system::interruptible::until_signal;
 use lockstep_compose::Project;
 use lockstep_hypervisor::output::print;
-use lockstep_operations::volumes::{owners, staged_name};
+use lockstep_operations::volumes::staged_name;
 use lockstep_store::transfer::Transfer;
 
 use super::Stack;
@@ -41,9 +41,8 @@ impl Stack<'_> {
             BTreeSet::from_iter(inventory.catalogue.volumes.keys().filter(|it| is_of(self.project, it)).cloned());
         // The files may have changed since the services were created.
         for (vm, _) in self.vms(&[])? {
-            volumes.extend(
-                self.state_of(&vm)?.spec.iter().flat_map(|it| owners::volumes(&it.is)).filter(|it| inventory.has(it)),
-            );
+            volumes
+                .extend(self.state_of(&vm)?.spec.iter().flat_map(|it| it.is.volumes()).filter(|it| inventory.has(it)));
         }
         ensure!(!volumes.is_empty(), "the project `{}` has no volumes yet", self.project.name);
         for missing in self.project.volumes.values().filter(|volume| !inventory.has(&volume.name)) {

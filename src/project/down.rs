@@ -243,7 +243,7 @@ impl Stack<'_> {
                 continue;
             }
             let specs = state.spec.iter().flat_map(|spec| [spec.is.clone(), spec.is.at_next_boot()]);
-            for name in specs.flat_map(|spec| volumes::owners::volumes(&spec)) {
+            for name in specs.flat_map(|spec| spec.volumes()) {
                 if names.remove(&name) {
                     note!("the volume `{name}` stays, because `{vm}` has it");
                 }

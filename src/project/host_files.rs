@@ -12,7 +12,7 @@ use lockstep_operations::protect;
 use lockstep_operations::protect::{Change, Mode, Request};
 use lockstep_operations::roots::{first_difference, root_here};
 use lockstep_spec::root_files::{ProgramRoot, add_host_files, private_image};
-use lockstep_spec::{Image, Spec};
+use lockstep_spec::{Image, VmSpec};
 
 use super::Stack;
 
@@ -23,7 +23,7 @@ struct NewRoot {
 }
 
 impl Change for NewRoot {
-    fn apply(&self, spec: &mut Spec) -> anyhow::Result<()> {
+    fn apply(&self, spec: &mut VmSpec) -> anyhow::Result<()> {
         let image = spec.guest.as_mut().and_then(|guest| guest.image.as_mut());
         let image = image.filter(|image| [self.old, self.new].contains(&image.id));
         image.context("another command has changed its image")?.id = self.new;

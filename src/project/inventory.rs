@@ -200,7 +200,7 @@ impl<'a> Inventory<'a> {
         let project = self.stack.project;
         project.services.values().find_map(|service| {
             let vm = self.stack.state_of(&self.stack.vm_of(&service.name).ok()?).ok()?;
-            let program = vm.spec?.is.guest?.program().ok()?;
+            let program = vm.program();
             let present: Vec<_> = match program.containers.iter().find(|it| it.name == service.name) {
                 Some(own) => own.shares.iter().map(|it| (it.volume.clone(), it.directory.clone())).collect(),
                 None => program.mounts().ok()?.named.into_iter().map(|it| (it.name, it.directory)).collect(),
@@ -251,7 +251,7 @@ impl<'a> Inventory<'a> {
     pub fn check_unnamed(&self, volume: &str) -> anyhow::Result<()> {
         let view = self.stack.managed.view()?;
         let Some(vm) = owners::named_by(&view, volume) else { return Ok(()) };
-        let project = super::label_of(&view.vms[vm]).and_then(|label| Some(label.split_once('/')?.0.to_owned()));
+        let project = super::project_of(&view.vms[vm]);
         let command = project.map_or_else(|| format!("rm {vm}"), |project| format!("compose -p {project} down"));
         bail!("the VM `{vm}` has the volume `{volume}`, so nothing was changed. First run: lockstep {command}")
     }

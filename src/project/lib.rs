@@ -88,7 +88,7 @@ use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_backup::safeguard::Safeguard;
 use lockstep_backup::snapshots::Owner;
 use lockstep_cluster::local_system::invocation::COMPOSE;
-use lockstep_cluster::state::Vm;
+use lockstep_cluster::state::{View, Vm};
 use lockstep_compose::{Condition, Project, Service};
 use lockstep_docker::client as docker;
 use lockstep_hypervisor::process::GRACE;
@@ -120,22 +120,17 @@ pub struct Stack<'a> {
 
 /// The services of this project that a VM has from its next boot on.
 fn services_of(project: &Project, vm: &Vm) -> Vec<String> {
-    let program = vm.spec.as_ref().and_then(|spec| spec.is.at_next_boot().guest?.program().ok()).unwrap_or_default();
-    match program.service.as_ref().and_then(|service| service.strip_prefix(&project.name)?.strip_prefix('/')) {
-        Some(service) if program.containers.is_empty() => vec![service.into()],
-        Some(_) => program.containers.into_iter().map(|container| container.name).collect(),
+    let program = vm.next_program();
+    match program.own_service().filter(|service| service.project == project.name) {
+        Some(service) if program.containers.is_empty() => vec![service.name.clone()],
+        Some(_) => program.containers.iter().map(|container| container.name.clone()).collect(),
         None => Vec::new(),
     }
 }
 
-/// A VM's `PROJECT/SERVICE`, or its [`one_off_label`].
-fn label_of(vm: &Vm) -> Option<String> {
-    vm.spec.as_ref()?.is.at_next_boot().guest?.program().ok()?.service
-}
-
-/// What marks a VM of `run` or `cp`. No release takes it for that of the service.
-fn one_off_label(project: &Project, service: &str) -> String {
-    format!("{}:{service}", project.name)
+/// The project whose services a VM has from its next boot on.
+fn project_of(vm: &Vm) -> Option<String> {
+    Some(vm.next_program().own_service()?.project.clone())
 }
 
 /// What a command waits for, in its messages.
@@ -209,6 +204,7 @@ impl<'a> Stack<'a> {
             Some(arbiter) => (Managed::open(arbiter).await?, None),
             None => lone::open().await.map(|(managed, lone)| (managed, Some(lone)))?,
         };
+        managed.view()?.check_project(&project.name)?;
         let in_docker = match project.whole().services.is_empty() && project.disabled.is_empty() {
             true => {
                 let recorded = engines::record(&managed.writer.sessions).peek().await?.remove(&project.name);
@@ -234,9 +230,16 @@ impl<'a> Stack<'a> {
         self.managed.renewed().await.map(|()| self.managed.clone())
     }
 
+    /// The cluster's state, if the records of all VMs that may be this project's can be read.
+    fn view(&self) -> anyhow::Result<Arc<View>> {
+        let view = self.managed.view()?;
+        view.check_project(&self.project.name)?;
+        Ok(view)
+    }
+
     /// Each of the `named` services that has a VM, or each of all, after the name of that VM.
     fn vms(&self, named: &[String]) -> anyhow::Result<BTreeSet<(String, String)>> {
-        let view = self.managed.view()?;
+        let view = self.view()?;
         let all = view.vms.iter().flat_map(|(name, vm)| repeat(name.clone()).zip(services_of(self.project, vm)));
         let vms: BTreeSet<_> = all.filter(|(_, service)| named.is_empty() || named.contains(service)).collect();
         for name in named {
@@ -248,7 +251,7 @@ impl<'a> Stack<'a> {
 
     /// The projects that have VMs.
     pub(crate) fn projects(&self) -> anyhow::Result<BTreeSet<String>> {
-        Ok(self.managed.view()?.vms.values().filter_map(|vm| Some(label_of(vm)?.split_once('/')?.0.into())).collect())
+        Ok(self.managed.view()?.vms.values().filter_map(project_of).collect())
     }
 
     /// The same, with those that have left services to Docker.
@@ -261,14 +264,17 @@ impl<'a> Stack<'a> {
     fn running_projects(&self) -> anyhow::Result<BTreeSet<String>> {
         let view = self.managed.view()?;
         let running = view.vms.values().filter(|vm| vm.runner().is_some());
-        Ok(running.filter_map(|vm| Some(label_of(vm)?.split_once('/')?.0.into())).collect())
+        Ok(running.filter_map(project_of).collect())
     }
 
     /// The VMs that `run` and `cp` have now for the `named` services, or for any. A command that was killed leaves one.
     fn one_offs(&self, named: &[String]) -> anyhow::Result<Vec<String>> {
-        let (view, prefix) = (self.managed.view()?, one_off_label(self.project, ""));
+        let view = self.view()?;
         let is_meant = |service: &str| named.is_empty() || named.iter().any(|name| name == service);
-        let is_one = |vm: &Vm| label_of(vm).is_some_and(|label| label.strip_prefix(&prefix).is_some_and(is_meant));
+        let is_one = |vm: &Vm| {
+            let service = vm.next_program().service.as_ref();
+            service.is_some_and(|it| it.is_one_off && it.project == self.project.name && is_meant(&it.name))
+        };
         Ok(view.vms.iter().filter(|(_, vm)| is_one(vm)).map(|(name, _)| name.clone()).collect())
     }
 

@@ -101,7 +101,7 @@ impl Stack<'_> {
                 safe_mode: problems.find(|it| matches!(it, Problem::SafeMode { .. })).map(Problem::to_string),
                 unreachable: unreachable(&seen.view, &name),
                 host: runner.map(|runner| runner.host.clone()),
-                ports: spec.publish.clone(),
+                ports: spec.publish.iter().map(ToString::to_string).collect(),
                 address: seen.addresses.get(&name).copied(),
                 backup_problems: backup_problems.clone(),
                 engine: None,

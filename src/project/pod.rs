@@ -33,8 +33,7 @@ pub(super) type Status = pod::Status<String>;
 
 /// The containers of the guest that runs, or else of the next one. A VM of one service has none.
 pub(super) fn containers(vm: &Vm) -> Vec<Container> {
-    let spec = vm.spec.as_ref().map(|spec| if vm.stays_down() { spec.is.at_next_boot() } else { spec.is.clone() });
-    spec.and_then(|spec| spec.guest?.program().ok()).unwrap_or_default().containers
+    if vm.stays_down() { vm.next_program() } else { vm.program() }.containers.clone()
 }
 
 pub(super) fn is_at_rest(status: &Status) -> bool {

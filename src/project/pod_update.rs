@@ -10,7 +10,7 @@ use lockstep_operations::services::marked;
 use lockstep_operations::update::{go_back, update};
 use lockstep_service::names::group_of;
 use lockstep_service::settings::Settings;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 
 use super::Stack;
 use super::start::awaited;
@@ -21,7 +21,7 @@ pub(super) struct Pod<'a> {
     /// Whether it has got its settings, once that was tried.
     is_ready: Cell<Option<bool>>,
     /// If a change has booted it: its specification before that.
-    old: RefCell<Option<Spec>>,
+    old: RefCell<Option<VmSpec>>,
     /// The services that the boot has stopped.
     interrupted: RefCell<Vec<String>>,
     /// The services that this command has started.

@@ -34,7 +34,7 @@ impl Stack<'_> {
         let check = || {
             let view = self.managed.view()?;
             let running = view.vms.values().filter(|vm| !vm.has_ended()).filter_map(|vm| vm.spec.as_ref());
-            let ours = Vec::from_iter(running.flat_map(|spec| spec.is.ports()));
+            let ours = Vec::from_iter(running.flat_map(|spec| spec.is.publish.clone()));
             for port in ports.iter().filter(|port| !ours.iter().any(|other| other.collides_with(port))) {
                 open(port, address.as_ref()).with_context(|| format!("`{service}` cannot publish {port}"))?;
             }
@@ -72,7 +72,8 @@ impl Stack<'_> {
     pub fn published_at(&self, service: &str, port: u16, protocol: &str) -> anyhow::Result<String> {
         let vm = self.vm_of(service)?;
         let spec = self.managed.specified(&vm)?.0.is;
-        let publish = self.life_cycle(&vm)?.ports(&spec.publish, service);
+        let publish =
+            self.life_cycle(&vm)?.ports(&Vec::from_iter(spec.publish.iter().map(ToString::to_string)), service);
         let address = publish.iter().find_map(|text| text.strip_suffix(&format!(":{port}/{protocol}")));
         let address = address.with_context(|| format!("`{service}` does not publish {port}/{protocol}"))?;
         Ok(if address.contains(':') { address.into() } else { format!("0.0.0.0:{address}") })

@@ -9,7 +9,7 @@ use lockstep_image::reference::Reference;
 use lockstep_image::store::Pulled;
 use lockstep_service::images::{Images, moved};
 use lockstep_service::settings::source_of;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 use lockstep_spec::root_files::{ProgramRoot, add_host_files};
 
 use super::host_files::leave_out_seeds;
@@ -92,7 +92,7 @@ impl Stack<'_> {
     async fn news_of(
         &self,
         service: &Service,
-        spec: &Spec,
+        spec: &VmSpec,
         mut root: ProgramRoot,
         images: &Images,
     ) -> anyhow::Result<Option<Cause>> {

@@ -84,7 +84,7 @@ impl Stack<'_> {
         let turn = self.turn(vm).await;
         self.settle_loss(vm).await?;
         let spec = self.managed.specified(vm)?.0.is;
-        self.check_ports_are_free(service, spec.ports().collect(), spec.address()).await?;
+        self.check_ports_are_free(service, spec.publish.clone(), spec.address()).await?;
         self.life_cycle(vm)?.start(service, turn).await?;
         self.check_ports_are_open(vm).await
     }

@@ -542,7 +542,7 @@ impl<'a> Plan<'a> {
 
     fn choose_ports(&mut self, stack: &Stack) -> anyhow::Result<()> {
         let view = stack.managed.view()?;
-        let ports_of = |vm: &Vm| Vec::from_iter(vm.spec.iter().flat_map(|spec| spec.is.ports()));
+        let ports_of = |vm: &Vm| Vec::from_iter(vm.spec.iter().flat_map(|spec| spec.is.publish.clone()));
         let fixed = self.services.iter().flat_map(Settings::fixed_ports);
         let mut taken: Vec<Ports> = view.vms.values().flat_map(ports_of).chain(fixed).collect();
         for settings in &mut self.services {
@@ -556,13 +556,13 @@ impl<'a> Plan<'a> {
     async fn release_ports(&self, stack: &Stack<'_>) -> anyhow::Result<()> {
         for Settings { vm, .. } in &self.services {
             let others = || self.services.iter().filter(|other| other.vm != *vm).flat_map(Settings::fixed_ports);
-            let moves = |text: &String| text.parse().is_ok_and(|own| others().any(|other| other.collides_with(&own)));
+            let moves = |own: &Ports| others().any(|other| other.collides_with(own));
             let release = async |managed: &Managed| {
                 let spec = managed.view()?.vms.get(vm).and_then(|vm| vm.spec.clone());
                 let Some(mut spec) = spec.filter(|spec| spec.is.publish.iter().any(moves)) else {
                     return Ok(Written::Done);
                 };
-                spec.is.publish.retain(|text| !moves(text));
+                spec.is.publish.retain(|ports| !moves(ports));
                 let written = managed.writer.specify(vm, (&spec.is, Some(spec.version)), None).await?;
                 managed.renewed().await.map(|()| written)
             };

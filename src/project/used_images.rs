@@ -6,7 +6,7 @@ use lockstep_image::reference::{Reference, Version};
 use lockstep_image::store::{Pulled, Store};
 use lockstep_operations::roots::{files_of, first_difference};
 use lockstep_service::names::own_name;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 use lockstep_spec::root_files::ProgramRoot;
 use serde::Serialize;
 
@@ -43,7 +43,7 @@ impl Stack<'_> {
     /// The one of these images that a service has in a pod, whose record has no digests.
     async fn image_in_pod(
         &self,
-        spec: &Spec,
+        spec: &VmSpec,
         service: &str,
         store: &Store,
         all: Vec<Pulled>,

@@ -7,7 +7,7 @@ use lockstep_compose::{Project, Service};
 use lockstep_image::container;
 use lockstep_image::store::Store;
 use lockstep_image::tree::{Kind, Tree};
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 use lockstep_spec::mounts::{Mount, NamedVolume};
 
 /// The volumes that a service needs for its image. Warns of a `VOLUME` that none can keep.
@@ -64,10 +64,10 @@ fn uncovered(service: &Service, image: &Tree, declared: Vec<String>) -> Vec<Resu
 }
 
 /// The names of the anonymous volumes that a service's VM has, has had in its previous boot, or is to get.
-pub fn of_vm(project: &Project, service: &str, spec: &Spec) -> Vec<String> {
+pub fn of_vm(project: &Project, service: &str, spec: &VmSpec) -> Vec<String> {
     let specs = [Some(spec.clone()), Some(spec.at_next_boot()), spec.rolled_back()].into_iter().flatten();
     let mut mounted = Vec::new();
-    for program in specs.filter_map(|spec| spec.guest?.program().ok()) {
+    for program in specs.map(|spec| spec.program().clone()) {
         mounted.extend(program.mounts().into_iter().flat_map(|mounts| mounts.named).map(|it| (it.name, it.directory)));
         mounted.extend(program.containers.into_iter().flat_map(|it| it.shares).map(|it| (it.volume, it.directory)));
     }

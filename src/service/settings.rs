@@ -29,13 +29,15 @@ use lockstep_operations::protect::{Change, Mode, NamedRoot, Request};
 use lockstep_operations::volumes;
 use lockstep_spec::address::{OpenPorts, is_only_at};
 use lockstep_spec::boot::{DEFAULT_MIB, LEAST_MIB, Root, Unkept};
+use lockstep_spec::card::Card;
+use lockstep_spec::disk::Disk;
 use lockstep_spec::health_check::{HealthCheck, Nanoseconds};
-use lockstep_spec::launch::{BootedBy, Card, Disk, Guest, Launch, MachineLog, Processor, Protection};
+use lockstep_spec::launch::{BootedBy, GuestKind, Launch, Processor, Protection};
 use lockstep_spec::mounts::{Directory, FileAccess, NamedVolume, Share, WrittenMount};
 use lockstep_spec::options::Options;
-use lockstep_spec::program::{Program, Variable};
-use lockstep_spec::protection::LogChoice;
-use lockstep_spec::{Image, RestartPolicy, Spec, launch};
+use lockstep_spec::program::{Program, ServiceId, Variable};
+use lockstep_spec::protection::{LogChoice, MachineLog};
+use lockstep_spec::{Image, RestartPolicy, VmSpec, launch};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::image_volumes;
@@ -210,7 +212,7 @@ fn program_of(project: &Project, service: &Service) -> Program {
         stop_signal: service.stop_signal.clone(),
         hostname: service.hostname.clone().or_else(|| owner.hostname.clone()),
         health: service.healthcheck.as_ref().map(health_check).unwrap_or_default(),
-        service: Some(format!("{}/{}", project.name, service.name)),
+        service: Some(ServiceId { project: project.name.clone(), name: service.name.clone(), is_one_off: false }),
         ulimits: service.ulimits.clone(),
         sysctls: service.sysctls.clone(),
         shm_bytes: service.shm_bytes,
@@ -336,7 +338,7 @@ impl<'a> Settings<'a> {
             processor: cpu.map_or(Processor::Offered, Processor::Given),
             memory_mib: memory_mib(service, &mut notices),
             card: (!networks.is_empty()).then(|| Card::member(Membership::new(&vm, networks))),
-            ..Launch::new(Guest::Linux { root: launch::Root::Container(pulled.name.clone()), kernel: None })
+            ..Launch::new(GuestKind::Linux { root: launch::Root::Container(pulled.name.clone()), kernel: None })
         };
         let avoid = own.avoid.iter().map(|other| vm_name(project, &project.services[other])).collect();
         Ok(Settings {
@@ -365,13 +367,13 @@ impl<'a> Settings<'a> {
         Program { entrypoint, is_container: true, ..Program::default() }.command(&self.config, &arguments)
     }
 
-    /// Makes it the VM of one command: `label` replaces the `PROJECT/SERVICE` in its record, which gets this `id`.
-    pub fn make_one_off(&mut self, label: String, id: u32) {
+    /// Makes it the VM of one command: `service` replaces the one in its record, which gets this `id`.
+    pub fn make_one_off(&mut self, service: ServiceId, id: u32) {
         // Alone in its VM it needs no limit or rank, for which an agent may be too old.
         for container in &mut self.launch.options.program.containers {
             (container.memory_limit_mib, container.oom_score_adj) = (None, None);
         }
-        (self.launch.options.program.service, self.one_off_id) = (Some(label), Some(id));
+        (self.launch.options.program.service, self.one_off_id) = (Some(service), Some(id));
     }
 
     /// What the Docker API shows of it.
@@ -481,7 +483,7 @@ pub fn dependencies(service: &Service) -> BTreeMap<String, bool> {
 }
 
 impl Change for Settings<'_> {
-    fn apply(&self, spec: &mut Spec) -> anyhow::Result<()> {
+    fn apply(&self, spec: &mut VmSpec) -> anyhow::Result<()> {
         if let Some(id) = self.one_off_id {
             ensure!(spec.guest.is_none() || spec.id == Some(id), "there is a VM `{}` already", self.vm);
             spec.id = Some(id);
@@ -489,15 +491,15 @@ impl Change for Settings<'_> {
         let own = &self.service.protection;
         let mut launch = Launch {
             disk: Disk::replicated(&self.launch.options.program.mounts()?.named),
-            protection: Some(self.protection(Protection::of(spec)?)?),
+            protection: Some(self.protection(Protection::of(spec))?),
             ..self.launch.clone()
         };
         if self.assembled.is_some() {
-            launch.options.program.started = spec.guest.clone().unwrap_or_default().program()?.started;
+            launch.options.program.started.clone_from(&spec.program().started);
         }
         launch.check(BootedBy::Agents)?;
-        // The service replaces both whole.
-        (spec.guest, spec.publish) = Default::default();
+        // The request chooses the image anew.
+        spec.guest.iter_mut().for_each(|guest| guest.image = None);
         launch.store(spec)?;
         if let (Some(guest), Some(image)) = (&mut spec.guest, &self.kept_image) {
             guest.image = Some(image.clone());

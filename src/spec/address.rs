@@ -7,7 +7,8 @@ use std::str::FromStr;
 pub use lockstep_compose::Address;
 use lockstep_hypervisor::net::user::publish::{Ports, Protocol};
 
-use super::{Card, LinkKind, Spec};
+use super::VmSpec;
+use crate::card::{Card, Link};
 
 /// Consecutive ports at the address, and where the first one leads: `PROTOCOL:PORT:TARGET:COUNT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,17 +75,19 @@ impl FromStr for OpenPorts {
     }
 }
 
-impl Spec {
+impl VmSpec {
     /// Its `--address`.
     pub fn address(&self) -> Option<Address> {
-        self.guest.as_ref()?.address()
+        self.guest.as_ref()?.options.vm.address.clone()
     }
 
     /// The address that its live host routes, from `--address` or `--net`.
     pub fn routed_address(&self) -> Option<Ipv4Addr> {
         match self.net.as_ref().map(Card::link)? {
-            LinkKind::Routed(ip) => Some(ip),
-            LinkKind::Bridge | LinkKind::Tap(_) | LinkKind::User => self.address().filter(|it| it.is_routed)?.ip,
+            Link::Routed(ip) => Some(*ip),
+            Link::Bridge | Link::Tap(_) | Link::User | Link::Member(_) | Link::Socket(_) => {
+                self.address().filter(|it| it.is_routed)?.ip
+            }
         }
     }
 

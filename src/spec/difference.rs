@@ -1,20 +1,20 @@
 //! Says how two specifications of a VM differ. Variables and arguments may be secrets, so their values are not shown.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use lockstep_hypervisor::settings::{Setting, Table};
 use serde_json::Value;
 
-use super::Spec;
+use super::VmSpec;
 use super::options::Options;
 use super::program::Variable;
-use crate::document::Document;
 
 /// A setting's value, and whether it may be shown.
 type Settings = BTreeMap<String, (String, bool)>;
 
 /// A line for each setting that differs. What waits for the next boot of `old` does not count as its setting.
-pub fn between(old: &Spec, new: &Spec) -> Vec<String> {
+pub fn between(old: &VmSpec, new: &VmSpec) -> Vec<String> {
     let [old, new] = [old, new].map(settings);
     let names: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
     let line = |name: &String| match (old.get(name), new.get(name)) {
@@ -30,7 +30,7 @@ pub fn between(old: &Spec, new: &Spec) -> Vec<String> {
 }
 
 /// The same in a few words.
-pub(super) fn kinds(old: &Spec, new: &Spec) -> Vec<&'static str> {
+pub(super) fn kinds(old: &VmSpec, new: &VmSpec) -> Vec<&'static str> {
     const OPTIONS: &str = "program's options";
     /// Each with the first words of its lines.
     const KINDS: [(&str, &[&str]); 12] = [
@@ -56,21 +56,18 @@ pub(super) fn kinds(old: &Spec, new: &Spec) -> Vec<&'static str> {
     KINDS.into_iter().map(|(kind, _)| kind).filter(|kind| changed.contains(kind)).collect()
 }
 
-fn settings(spec: &Spec) -> Settings {
-    let (mut spec, mut settings) = (Spec { next_boot: None, previous: None, ..spec.clone() }, Settings::new());
+fn settings(spec: &VmSpec) -> Settings {
+    let (mut spec, mut settings) = (VmSpec { next_boot: None, previous: None, ..spec.clone() }, Settings::new());
     let restart = spec.restart_name();
     (spec.restart, spec.restart_policy) = (false, None);
     if let Some(guest) = &mut spec.guest {
         let arguments = std::mem::take(&mut guest.arguments);
         settings.extend((!arguments.is_empty()).then(|| ("arguments".into(), (format!("{arguments:?}"), false))));
-        // Options that this release does not know are compared as a whole.
-        match guest.parsed_options() {
-            Ok(options) => add_options(options, &mut settings),
-            Err(_) => drop(settings.insert("options".into(), (format!("{:?}", guest.options), false))),
-        }
-        guest.options.clear();
+        add_options(Arc::unwrap_or_clone(std::mem::take(&mut guest.options)), &mut settings);
     }
-    add("", &serde_json::from_slice(&spec.to_bytes()).expect("it is JSON"), &mut settings);
+    // What this release cannot decode is compared as a whole.
+    settings.extend(spec.undecoded.take().map(|it| ("options".into(), (format!("{it:?}"), false))));
+    add("", &spec.without_variables(), &mut settings);
     settings.insert("restart".into(), (restart, true));
     settings
 }
@@ -122,9 +119,12 @@ mod tests {
     #[test]
     fn each_change_is_named_and_no_secret() {
         let spec = |root: &str, options: &str, argument: &str, memory_mib| {
-            let (options, arguments) = (options.split(' ').map(String::from).collect(), vec![argument.into()]);
+            let (options, arguments) = (
+                Options::parse(&Vec::from_iter(options.split(' ').map(String::from))).unwrap().into(),
+                vec![argument.into()],
+            );
             let guest = Some(Guest { root: Some(root.into()), options, arguments, ..Guest::default() });
-            Spec { guest, memory_mib, ..Spec::default() }
+            VmSpec { guest, memory_mib, ..VmSpec::default() }
         };
         let old = spec("/v1", "--env A=secret1 --env B=secret2 --env C=same --user 7", "secret3", 300);
         let new = spec("/v2", "--env A=secret4 --env C=same --env D=secret5 --volume d:/d", "secret6", 400);
@@ -141,8 +141,8 @@ mod tests {
         assert_eq!(between(&old, &new), expected);
         assert!(between(&old.until_boot_of(&new), &old).is_empty());
 
-        let mut other = Spec { method: lockstep_replication::Method::ON_DEMAND, timeout_ms: 77, ..old.clone() };
-        other.guest.as_mut().unwrap().cpu = Some("x86-64-v2".into());
+        let mut other = VmSpec { method: lockstep_replication::Method::ON_DEMAND, timeout_ms: 77, ..old.clone() };
+        other.guest.as_mut().unwrap().cpu = Some("x86-64-v2".parse().unwrap());
         assert_eq!(old.until_boot_of(&other).pending_changes(), ["processor", "time-out", "method of protection"]);
     }
 }

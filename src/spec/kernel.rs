@@ -57,7 +57,7 @@ fn read(root: Option<&Tree>, path: &str) -> anyhow::Result<Vec<u8>> {
     }
 }
 
-impl super::Spec {
+impl super::VmSpec {
     /// The memory that a replica counts for on its host, if the guest has `memory_mib`. A stock kernel is not slowed
     /// down, so one checkpoint can be as large as its memory, and both hosts hold it beside that.
     pub fn counted_mib(&self, memory_mib: u64) -> u64 {

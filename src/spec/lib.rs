@@ -1,20 +1,19 @@
 //! The specification of a VM: what its owner wants, and all that an agent needs to start its replicas on any host.
-//! It is a record, which every release reads, so its settings are words. `launch` has them typed.
 //!
 //! | module | what is in it |
 //! | --- | --- |
 //! | [`document`] | the encoding of all records |
-//! | `vm` | the settings of a whole VM |
 //! | [`program`] | the settings of a Linux program, with [`mounts`] and [`health_check`] |
-//! | `options` | both, with those of a pair; converts them to the words that records store, and back |
-//! | [`boot`], [`root_files`] | turn them into a root image and the kernel's command line |
+//! | [`vm`] | the settings of a whole VM |
+//! | [`options`] | both, with those of a pair |
+//! | [`card`], [`disk`], [`address`] | a VM's devices, its own address, and the ports that are open there |
+//! | [`protection`] | the quorum of a log, and which methods, logs and disks go together |
+//! | [`boot`], [`root_files`] | turn the options into a root image and the kernel's command line |
 //! | `pod` | the same for a guest with several containers |
 //! | [`kernel`] | the same for a guest with a stock kernel |
-//! | [`protection`] | the quorum of a log, and which methods, logs and disks go together |
-//! | `address` | a VM's own address, and the ports that are open there |
-//! | `shown` | what listings and the web API show of a specification |
-//! | `difference` | says how two specifications differ |
-//! | `launch` | how a VM boots: its program, card, disk and protection, typed and checked |
+//! | [`stored`] | the record of a [`VmSpec`]. No other module knows its words |
+//! | [`difference`] | says how two specifications differ |
+//! | [`launch`] | how a VM boots on one host, with agents or without |
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
 #![allow(clippy::disallowed_methods, reason = "this crate connects lockstep with the host")]
 
@@ -22,10 +21,12 @@
 extern crate lockstep_hypervisor;
 
 pub mod address;
+mod as_text;
 pub mod boot;
+pub mod card;
 pub mod difference;
+pub mod disk;
 pub mod document;
-mod gateway_label;
 pub mod health_check;
 pub mod kernel;
 pub mod launch;
@@ -35,42 +36,45 @@ pub mod pod;
 pub mod program;
 pub mod protection;
 pub mod root_files;
-mod shown;
+pub mod stored;
 pub mod vm;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::sync::Arc;
 
-pub use gateway_label::GATEWAY_LABEL;
 use lockstep_hypervisor::disk::spec::{DiskSpec, Remote};
 use lockstep_hypervisor::keeper;
 use lockstep_hypervisor::net::user::membership::Membership;
 use lockstep_hypervisor::net::user::publish::Ports;
 use lockstep_image::roots::RootId;
-use lockstep_replication::{Method, ReleaseOn, Settings};
+use lockstep_machine::machine::cpu::Cpu;
+use lockstep_replication::{Method, Settings};
 use serde::{Deserialize, Serialize};
 
-use crate::document::{Document, MAX_BYTES, VERSION};
+use crate::card::Card;
+use crate::disk::Disk;
+use crate::document::{Document, MAX_BYTES, UnknownFields};
+use crate::options::Options;
+use crate::program::Program;
+use crate::protection::MachineLog;
+use crate::stored::Undecoded;
 
 /// A VM that the cluster's agents run and protect.
 ///
 /// Its [`BootSettings`] are those of the guest that runs, or that was last to boot: backups, restores and the choice of
 /// hosts depend on them. Changes to them wait in `next_boot`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Spec {
-    /// Version of the record.
-    pub version: u32,
+#[serde(from = "stored::Record", into = "stored::Record")]
+pub struct VmSpec {
     /// A random number that tells the VM from earlier ones of its name. `None`: it was started by hand, or by a release
     /// without it.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<u32>,
     /// The guest. `None`: it was booted by hand, and the agents can only protect it.
     pub guest: Option<Guest>,
     /// The VM's memory, in MiB.
     pub memory_mib: u64,
-    /// The VM's disk, as `--disk` takes it on any host.
-    pub disk: Option<String>,
+    /// The VM's disk.
+    pub disk: Option<Disk>,
     /// The VM's network card.
     pub net: Option<Card>,
     /// Time between two heartbeats of the pair, in ms.
@@ -83,7 +87,7 @@ pub struct Spec {
     pub method: Method,
     /// The VM's log on storage nodes, from which it is restored when all its hosts are lost. It never changes while
     /// the guest lives. `None`: there is none.
-    pub log: Option<Log>,
+    pub log: Option<MachineLog>,
     /// VMs that must not share a host with this one.
     pub avoid: BTreeSet<String>,
     /// Labels that the VM's hosts must have.
@@ -96,26 +100,26 @@ pub struct Spec {
     /// lost it.
     pub restart: bool,
     /// The restart policy. It is ignored unless `restart` is set.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub restart_policy: Option<RestartPolicy>,
     /// Whether the hosts of its pair may have different models of one vendor's processors.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub allow_other_cpu: bool,
     /// How much its replicas keep of its run (`--keep-last`). `None`: nothing.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub keep: Option<keeper::Limits>,
-    /// The ports that every host opens for it, as `--publish` takes them.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub publish: Vec<String>,
+    /// The ports that every host opens for it.
+    pub publish: Vec<Ports>,
     /// The settings for the next boot, if they differ.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub next_boot: Option<Box<BootSettings>>,
-    /// The settings that the last change at a boot has replaced. Release 0.3 drops them when it writes the record.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    /// The settings that the last change at a boot has replaced.
     pub previous: Option<Box<BootSettings>>,
+    /// The boot settings that this release cannot decode. The fields above lack them: see [`check_decoded`](Self::check_decoded).
+    pub undecoded: Option<Arc<Undecoded>>,
+    /// The published ports that this release cannot decode.
+    pub unknown_ports: Vec<String>,
+    /// What a later release has added to the record.
+    pub unknown_fields: UnknownFields,
 }
 
-/// See [`Spec::restart_policy`].
+/// See [`VmSpec::restart_policy`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RestartPolicy {
@@ -125,22 +129,22 @@ pub enum RestartPolicy {
     Always,
 }
 
-/// The part of a [`Spec`] that cannot change while a guest lives.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The part of a [`VmSpec`] that cannot change while a guest lives.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BootSettings {
     guest: Option<Guest>,
     memory_mib: u64,
-    disk: Option<String>,
+    disk: Option<Disk>,
     net: Option<Card>,
     heartbeat_ms: u64,
     timeout_ms: u64,
     method: Method,
-    log: Option<Log>,
+    log: Option<MachineLog>,
+    undecoded: Option<Arc<Undecoded>>,
 }
 
 /// How a guest is booted.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Guest {
     /// An application of the built-in image, or the path of an ELF image on each host; empty for a Linux program.
     pub name: String,
@@ -148,22 +152,32 @@ pub struct Guest {
     /// root image has a stock kernel.
     pub root: Option<String>,
     /// The root image that hosts get from each other. `None`: only its path is known.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub image: Option<Image>,
     /// The value of `--cpu`. `None`: what all hosts share on which the VM may run.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub cpu: Option<String>,
-    /// The [settings](Self::program) of a Linux program, as words of a command line.
-    pub options: Vec<String>,
+    pub cpu: Option<Cpu>,
+    /// The settings of its program, its VM and its pair. Views are copied often, and share them.
+    pub options: Arc<Options>,
     /// The program's arguments; for a Linux program, the program and its arguments.
     pub arguments: Vec<String>,
+    /// What a later release has added to the record.
+    pub unknown_fields: UnknownFields,
 }
 
 impl Guest {
+    /// The settings of its Linux program.
+    pub fn program(&self) -> &Program {
+        &self.options.program
+    }
+
+    /// Whether it is a stock kernel.
+    pub fn is_stock(&self) -> bool {
+        self.program().kernel.is_some()
+    }
+
     /// The names of its container images, root image or built-in guest. In a pod, each comes with its container's name.
     pub fn image_names(&self) -> Vec<(Option<String>, String)> {
-        let containers = self.program().map(|program| program.containers).unwrap_or_default();
-        let named = Vec::from_iter(containers.into_iter().filter_map(|it| Some((Some(it.name), it.image?))));
+        let containers = self.program().containers.iter();
+        let named = Vec::from_iter(containers.filter_map(|it| Some((Some(it.name.clone()), it.image.clone()?))));
         if named.is_empty() { vec![(None, self.root.as_ref().unwrap_or(&self.name).clone())] } else { named }
     }
 }
@@ -182,94 +196,10 @@ pub struct Image {
     pub is_file: bool,
 }
 
-/// A log that storage nodes keep.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Log {
-    /// The quorum, as `--log-quorum` takes it: `2/3`.
-    pub quorum: String,
-    /// What the VM's outputs wait for.
-    #[serde(with = "ReleaseOnText")]
-    pub release_on: ReleaseOn,
-}
-
-/// [`ReleaseOn`] in a record.
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "ReleaseOn", rename_all = "lowercase")]
-enum ReleaseOnText {
-    Backup,
-    Quorum,
-    Both,
-}
-
-/// A network card.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Card {
-    /// The TAP device, which must exist on each host. `None`: the agent creates one and connects it to its bridge.
-    /// Empty: the card has [another link](Card::link), and an agent of an earlier release fails to start the VM.
-    pub tap: Option<String>,
-    /// The other settings of `--net`, for the host that boots the guest.
-    pub settings: String,
-}
-
-/// How a record says that [`Card::tap`] is not the link. Agents that know only TAP devices cannot open this one.
-const NO_DEVICE: &str = "";
-
-/// What a [`Card`] is connected to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LinkKind<'a> {
-    /// The agent's bridge.
-    Bridge,
-    /// This TAP device.
-    Tap(&'a str),
-    /// User-mode networking.
-    User,
-    /// The live host routes this address to it.
-    Routed(Ipv4Addr),
-}
-
-impl Card {
-    /// The reverse of [`link`](Self::link). A routed address must be among the `settings`.
-    pub fn new(link: LinkKind, settings: String) -> Self {
-        let tap = match link {
-            LinkKind::Bridge => None,
-            LinkKind::Tap(device) => Some(device.into()),
-            LinkKind::User | LinkKind::Routed(_) => Some(NO_DEVICE.into()),
-        };
-        Card { tap, settings }
-    }
-
-    /// A card with user-mode networking.
-    pub fn user() -> Self {
-        Card::new(LinkKind::User, String::new())
-    }
-
-    /// The same for a member of networks between VMs.
-    pub fn member(membership: &Membership) -> Self {
-        Card::new(LinkKind::User, membership.to_string())
-    }
-
-    /// Its place in networks between VMs.
-    pub fn membership(&self) -> Option<Membership> {
-        self.settings.parse().ok()
-    }
-
-    /// What it is connected to. Without a device, a card has an address of its own only if that is routed.
-    pub fn link(&self) -> LinkKind<'_> {
-        let address = |setting: &str| setting.strip_prefix("ip=")?.split('/').next()?.parse().ok();
-        match self.tap.as_deref() {
-            None => LinkKind::Bridge,
-            Some(NO_DEVICE) => self.settings.split(',').find_map(address).map_or(LinkKind::User, LinkKind::Routed),
-            Some(device) => LinkKind::Tap(device),
-        }
-    }
-}
-
-impl Default for Spec {
+impl Default for VmSpec {
     fn default() -> Self {
         let pair = Settings::default();
-        Spec {
-            version: VERSION,
+        VmSpec {
             id: None,
             guest: None,
             memory_mib: 64,
@@ -291,59 +221,98 @@ impl Default for Spec {
             publish: Vec::new(),
             next_boot: None,
             previous: None,
+            undecoded: None,
+            unknown_ports: Vec::new(),
+            unknown_fields: UnknownFields::default(),
         }
     }
 }
 
-impl Spec {
+impl VmSpec {
     fn boot_settings(&self) -> BootSettings {
-        let Spec { guest, memory_mib, disk, net, heartbeat_ms, timeout_ms, method, log, .. } = self.clone();
-        BootSettings { guest, memory_mib, disk, net, heartbeat_ms, timeout_ms, method, log }
+        let VmSpec { guest, memory_mib, disk, net, heartbeat_ms, timeout_ms, method, log, undecoded, .. } =
+            self.clone();
+        BootSettings { guest, memory_mib, disk, net, heartbeat_ms, timeout_ms, method, log, undecoded }
     }
 
-    fn with(&self, settings: BootSettings, next_boot: Option<Box<BootSettings>>) -> Spec {
-        let BootSettings { guest, memory_mib, disk, net, heartbeat_ms, timeout_ms, method, log } = settings;
-        Spec { guest, memory_mib, disk, net, heartbeat_ms, timeout_ms, method, log, next_boot, ..self.clone() }
+    fn with(&self, settings: BootSettings, next_boot: Option<Box<BootSettings>>) -> VmSpec {
+        let BootSettings { guest, memory_mib, disk, net, heartbeat_ms, timeout_ms, method, log, undecoded } = settings;
+        VmSpec {
+            guest,
+            memory_mib,
+            disk,
+            net,
+            heartbeat_ms,
+            timeout_ms,
+            method,
+            log,
+            undecoded,
+            next_boot,
+            ..self.clone()
+        }
     }
 
     /// The specification from the next boot on.
-    pub fn at_next_boot(&self) -> Spec {
+    pub fn at_next_boot(&self) -> VmSpec {
         self.with(self.next_boot.as_deref().cloned().unwrap_or_else(|| self.boot_settings()), None)
     }
 
     /// The specification that is written for the next boot. It remembers the settings that this boot replaces.
-    pub fn booted(&self) -> Spec {
+    pub fn booted(&self) -> VmSpec {
         let replaced = self.next_boot.is_some().then(|| Box::new(self.boot_settings()));
         let previous = replaced.filter(|replaced| replaced.guest.is_some()).or_else(|| self.previous.clone());
-        Spec { previous, ..self.at_next_boot() }.with_gateway_label().fitted()
+        VmSpec { previous, ..self.at_next_boot() }.with_gateway_label().fitted()
     }
 
     /// The specification with the [previous](Self::previous) settings, if it has any.
-    pub fn rolled_back(&self) -> Option<Spec> {
+    pub fn rolled_back(&self) -> Option<VmSpec> {
         Some(self.with(self.previous.as_deref()?.clone(), None))
     }
 
     /// Drops the previous settings if the record would be too long with them.
-    fn fitted(self) -> Spec {
-        if self.to_bytes().len() > MAX_BYTES { Spec { previous: None, ..self } } else { self }
+    fn fitted(self) -> VmSpec {
+        if self.to_bytes().len() > MAX_BYTES { VmSpec { previous: None, ..self } } else { self }
     }
 
     /// The specification that is `wanted` from the next boot on, and keeps this one's boot settings until then.
-    pub fn until_boot_of(&self, wanted: &Spec) -> Spec {
+    pub fn until_boot_of(&self, wanted: &VmSpec) -> VmSpec {
         let (now, next) = (self.boot_settings(), wanted.boot_settings());
         let next_boot = (next != now).then(|| Box::new(next));
         wanted.with(now, next_boot).fitted()
     }
 
-    /// The guests that it has, is to have, and has had.
+    /// The guests that it has, is to have, and has had, as far as they are decoded.
     pub fn guests_mut(&mut self) -> impl Iterator<Item = &mut Guest> {
-        let others = self.next_boot.iter_mut().chain(&mut self.previous).flat_map(|settings| &mut settings.guest);
-        self.guest.iter_mut().chain(others)
+        let others = self.next_boot.iter_mut().chain(&mut self.previous).filter(|it| it.undecoded.is_none());
+        let own = self.guest.as_mut().filter(|_| self.undecoded.is_none());
+        own.into_iter().chain(others.flat_map(|settings| &mut settings.guest))
     }
 
-    /// Its disk, if this program understands it.
-    pub fn disk_spec(&self) -> Option<DiskSpec> {
-        self.disk.as_ref()?.parse().ok()
+    /// Fails if a later release has written a setting that this one does not know. Agents protect and restore such a VM,
+    /// but whatever boots, changes or saves it would miss that setting.
+    pub fn check_decoded(&self) -> anyhow::Result<()> {
+        let of_next_boot = self.next_boot.as_ref().and_then(|next| next.undecoded.as_ref());
+        self.undecoded.as_ref().or(of_next_boot).map_or(Ok(()), |undecoded| Err(undecoded.error()))
+    }
+
+    /// The program of its guest. One that was booted by hand has no settings.
+    pub fn program(&self) -> &Program {
+        self.guest.as_ref().map_or(Program::none(), Guest::program)
+    }
+
+    /// The same from the next boot on.
+    pub fn next_program(&self) -> &Program {
+        self.next_boot.as_ref().map_or(&self.guest, |next| &next.guest).as_ref().map_or(Program::none(), Guest::program)
+    }
+
+    /// Its place in networks between VMs.
+    pub fn membership(&self) -> Option<&Membership> {
+        self.net.as_ref()?.membership()
+    }
+
+    /// Its disk as the hypervisor takes it.
+    pub fn disk_spec(&self) -> Option<&DiskSpec> {
+        self.disk.as_ref().map(Disk::spec)
     }
 
     /// The volumes of storage nodes that are its disk.
@@ -352,17 +321,12 @@ impl Spec {
             return BTreeSet::new();
         };
         let others = also.iter().filter_map(|image| Some(image.to_str()?.strip_prefix("chain://")?.to_owned()));
-        others.chain([first]).collect()
+        others.chain([first.clone()]).collect()
     }
 
     /// How many images its disk has.
     pub fn disk_images(&self) -> usize {
         self.disk_spec().map_or(0, |disk| 1 + disk.also.len())
-    }
-
-    /// Its published ports, as far as this program understands them.
-    pub fn ports(&self) -> impl Iterator<Item = Ports> {
-        self.publish.iter().filter_map(|ports| ports.parse().ok())
     }
 
     /// Whether the agents are to boot the VM again by themselves, and know how.
@@ -371,7 +335,7 @@ impl Spec {
     }
 
     /// Whether its guest has the same root image or built-in application as that of `other`.
-    pub fn has_same_image(&self, other: &Spec) -> bool {
+    pub fn has_same_image(&self, other: &VmSpec) -> bool {
         let identity = |Guest { image, name, root, .. }: Guest| image.map(|image| image.id).ok_or((name, root));
         self.guest.clone().map(identity) == other.guest.clone().map(identity)
     }
@@ -397,38 +361,34 @@ impl Spec {
     }
 }
 
-impl Document for Spec {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use lockstep_replication::ReleaseOn;
+
     use super::*;
 
     #[test]
     fn a_spec_survives_and_what_is_not_said_has_its_default() {
-        let spec = Spec {
+        let spec = VmSpec {
             guest: Some(Guest { name: "kv".into(), arguments: vec!["port=7000".into()], ..Guest::default() }),
-            net: Some(Card { tap: None, settings: "ip=10.9.0.2/24".into() }),
+            net: Some(Card::for_agents("ip=10.9.0.2/24").unwrap()),
             avoid: ["other".to_owned()].into(),
-            log: Some(Log { quorum: "2/3".into(), release_on: ReleaseOn::Quorum }),
-            ..Spec::default()
+            log: Some(MachineLog { quorum: "2/3".parse().unwrap(), release_on: ReleaseOn::Quorum }),
+            ..VmSpec::default()
         };
-        assert_eq!(Spec::from_bytes(&spec.to_bytes()).unwrap(), spec);
-        let short = Spec::from_bytes(br#"{"version":1,"memory_mib":7,"colour":"red"}"#).unwrap();
-        assert_eq!(short, Spec { memory_mib: 7, ..Spec::default() });
+        assert_eq!(VmSpec::from_bytes(&spec.to_bytes()).unwrap(), spec);
+        let short = VmSpec::from_bytes(br#"{"version":1,"memory_mib":7}"#).unwrap();
+        assert_eq!(short, VmSpec { memory_mib: 7, ..VmSpec::default() });
         // A record without a version has this program's version: no other was ever written.
-        assert!(Spec::from_bytes(br#"{"version":2}"#).is_err());
+        assert!(VmSpec::from_bytes(br#"{"version":2}"#).is_err());
     }
 
     #[test]
     fn a_reader_that_knows_no_next_boot_sees_the_running_guest() {
-        let running = Spec { disk: Some("/old".into()), ..Spec::default() };
-        let wanted = Spec { disk: Some("/new".into()), memory_mib: 128, backups: 0, ..running.clone() };
-        let both = Spec::from_bytes(&running.until_boot_of(&wanted).to_bytes()).unwrap();
-        assert_eq!(Spec { next_boot: None, ..both.clone() }, Spec { backups: 0, ..running.clone() });
+        let running = VmSpec { disk: Some("/old".parse().unwrap()), ..VmSpec::default() };
+        let wanted = VmSpec { disk: Some("/new".parse().unwrap()), memory_mib: 128, backups: 0, ..running.clone() };
+        let both = VmSpec::from_bytes(&running.until_boot_of(&wanted).to_bytes()).unwrap();
+        assert_eq!(VmSpec { next_boot: None, ..both.clone() }, VmSpec { backups: 0, ..running.clone() });
         assert_eq!((both.at_next_boot(), both.pending_changes()), (wanted, vec!["memory", "disk"]));
         assert_eq!(both.until_boot_of(&running), running, "a change that is taken back");
     }
@@ -436,16 +396,16 @@ mod tests {
     #[test]
     fn a_boot_with_changes_remembers_what_they_replace_and_shows_none_of_it() {
         let version = |value: &str| {
-            let options = vec!["--env".into(), format!("A={value}")];
-            Spec { guest: Some(Guest { options, ..Guest::default() }), ..Spec::default() }
+            let options = Options::parse(&["--env".into(), format!("A={value}")]).unwrap().into();
+            VmSpec { guest: Some(Guest { options, ..Guest::default() }), ..VmSpec::default() }
         };
         let second = version("secret").until_boot_of(&version("two")).booted();
         assert_eq!((second.booted(), version("secret").rolled_back()), (second.clone(), None));
-        assert!(!String::from_utf8(second.clone().without_secrets().to_bytes()).unwrap().contains("secret"));
+        assert!(!second.without_secrets().to_string().contains("secret"));
         let third = second.until_boot_of(&second.rolled_back().unwrap()).booted();
         assert_eq!([&third.guest, &third.rolled_back().unwrap().guest], [&version("secret").guest, &second.guest]);
         let long = "x".repeat(MAX_BYTES * 2 / 3);
         let booted = version(&long).until_boot_of(&version(&long[1..])).booted();
-        assert_eq!(Spec::from_bytes(&booted.to_bytes()).unwrap(), version(&long[1..]));
+        assert_eq!(VmSpec::from_bytes(&booted.to_bytes()).unwrap(), version(&long[1..]));
     }
 }

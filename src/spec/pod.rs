@@ -154,8 +154,8 @@ impl Program {
 
 #[cfg(test)]
 mod tests {
-    use crate::Guest;
     use crate::options::Options;
+    use crate::stored::words::masked;
 
     const POD: &str = "--env a/A=secret --volume v:/v --pod=a:image=x:1 --pod=a:argument=b=c:d --pod=a:argument= \
                        --pod=a:share=v/part:/v:ro --pod=a:container --pod=b:restart=always --pod=b:ulimit=core=0:-1";
@@ -166,9 +166,9 @@ mod tests {
 
     #[test]
     fn a_pod_is_stored_as_it_is_read_and_shows_no_secret() {
-        let guest = Guest { options: program("").unwrap().words(), ..Guest::default() };
-        assert_eq!(guest.options.join(" "), POD);
-        assert_eq!(guest.shown_options().join(" "), POD.replace("secret", "***").replace("b=c:d", "***"));
+        let words = program("").unwrap().words();
+        assert_eq!(words.join(" "), POD);
+        assert_eq!(masked(&words).join(" "), POD.replace("secret", "***").replace("b=c:d", "***"));
         assert!(format!("{:#}", program("--pod=a:later").unwrap_err()).contains("--later of `a`"));
     }
 

@@ -8,6 +8,7 @@
 use std::convert::Infallible;
 use std::fmt;
 use std::str::FromStr;
+use std::sync::LazyLock;
 
 pub use lockstep_compose::{Sysctl, Ulimit};
 use lockstep_hypervisor::settings::{Setting, Table};
@@ -47,8 +48,8 @@ pub struct Program {
     pub health: HealthCheck,
     /// The system calls that are printed.
     pub strace: Option<CallNames>,
-    /// The Compose service that it is: `PROJECT/SERVICE`.
-    pub service: Option<String>,
+    /// The Compose service that it is.
+    pub service: Option<ServiceId>,
     /// The limits of its processes.
     pub ulimits: Vec<Ulimit>,
     /// Settings of its kernel.
@@ -187,6 +188,17 @@ impl Table for Program {
 }
 
 impl Program {
+    /// The one without any settings.
+    pub fn none() -> &'static Program {
+        static NONE: LazyLock<Program> = LazyLock::new(Program::default);
+        &NONE
+    }
+
+    /// The Compose service whose own VM this is.
+    pub fn own_service(&self) -> Option<&ServiceId> {
+        self.service.as_ref().filter(|service| !service.is_one_off)
+    }
+
     /// Its volumes, by kind. Fails if they contradict each other.
     pub fn mounts(&self) -> anyhow::Result<Mounts> {
         let mounts = Mounts::sorted(self.volumes.iter().map(|volume| volume.mount().clone()))?;
@@ -219,6 +231,32 @@ impl Program {
         self.health.make_way_for(&given.health);
         self.merge(given);
         self.tmpfs.sort();
+    }
+}
+
+/// A service of a Compose project: `PROJECT/SERVICE`, or `PROJECT:SERVICE` if it is one-off.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceId {
+    /// The project's name.
+    pub project: String,
+    /// The service's name.
+    pub name: String,
+    /// Whether the VM is that of one `compose run` or `compose cp`, and so not the service's own.
+    pub is_one_off: bool,
+}
+
+impl FromStr for ServiceId {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (project, name) = text.split_once(['/', ':']).ok_or("write PROJECT/SERVICE")?;
+        Ok(ServiceId { project: project.into(), name: name.into(), is_one_off: text[project.len()..].starts_with(':') })
+    }
+}
+
+impl fmt::Display for ServiceId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}{}", self.project, if self.is_one_off { ':' } else { '/' }, self.name)
     }
 }
 

@@ -7,6 +7,30 @@ use lockstep_hypervisor::disk::spec::{DiskSpec, Mode};
 use lockstep_hypervisor::host::machine_log::NewLog;
 use lockstep_replication::{Method, ReleaseOn};
 use lockstep_store::catalogue::Known;
+use serde::{Deserialize, Serialize};
+
+use crate::as_text;
+
+/// A log that storage nodes keep.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MachineLog {
+    /// How many of them keep it.
+    #[serde(with = "as_text::one")]
+    pub quorum: Quorum,
+    /// What the VM's outputs wait for.
+    #[serde(with = "as_text::one")]
+    pub release_on: ReleaseOn,
+}
+
+impl MachineLog {
+    /// What outputs wait for unless the user says otherwise.
+    pub const RELEASE_ON: ReleaseOn = ReleaseOn::Both;
+
+    /// One with this quorum.
+    pub fn new(quorum: Quorum) -> Self {
+        MachineLog { quorum, release_on: Self::RELEASE_ON }
+    }
+}
 
 /// A quorum of storage nodes. It is written as `2/3`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,13 +61,16 @@ impl std::fmt::Display for Quorum {
 }
 
 impl Quorum {
+    /// The smallest one that survives the loss of a node.
+    pub(crate) const TWO_OF_THREE: Quorum = Quorum { write: 2, nodes: 3 };
+
     /// That for a VM in a cluster of so many hosts, each with a storage node. `None`: a log would not survive the loss
     /// of a host, or the VM cannot have one.
     pub fn default_for(hosts: usize, method: Method, disk: Option<&DiskSpec>) -> Option<Self> {
         check(method, Some(ReleaseOn::Both), disk).ok()?;
         match hosts {
             0..3 => None,
-            3..5 => Some(Quorum { write: 2, nodes: 3 }),
+            3..5 => Some(Quorum::TWO_OF_THREE),
             5.. => Some(Quorum { write: 3, nodes: 5 }),
         }
     }

@@ -10,7 +10,7 @@ use lockstep_image::{bind, cache, container};
 use lockstep_machine::machine::snapshot::RootImageId;
 
 use super::mounts::{HostFiles, Mounts};
-use super::{Guest, Spec};
+use super::{Guest, VmSpec};
 
 /// Where the root image has the host's files that a volume or a tmpfs would hide. The guest's kernel mounts them from
 /// there. At their own places, a new volume would get copies of them.
@@ -35,10 +35,10 @@ pub struct ProgramRoot {
 
 impl ProgramRoot {
     /// Those of a VM, ordered by their services.
-    pub fn all(spec: &Spec) -> anyhow::Result<Vec<Self>> {
-        let program = spec.guest.as_ref().context("it has no guest")?.program()?;
+    pub fn all(spec: &VmSpec) -> anyhow::Result<Vec<Self>> {
+        let program = spec.guest.as_ref().context("it has no guest")?.program();
         if program.containers.is_empty() {
-            let service = program.service.as_ref().and_then(|label| Some(label.split_once('/')?.1.to_owned()));
+            let service = program.own_service().map(|service| service.name.clone());
             let (mounts, covered) = (program.mounts()?, program.covered(spec.disk_images())?);
             return Ok(vec![ProgramRoot { service, directory: "/".into(), mounts, covered }]);
         }
@@ -149,11 +149,11 @@ pub(super) fn warn_of_data_off_the_disk(image: &Tree, mount_points: &[String]) -
 }
 
 /// The same warning for a VM that an agent will boot. This computer need not have its root image.
-pub fn warn_of_data_in_memory_for(spec: &Spec) -> anyhow::Result<()> {
+pub fn warn_of_data_in_memory_for(spec: &VmSpec) -> anyhow::Result<()> {
     let (Some(guest @ Guest { root: Some(root), .. }), images @ 1..) = (&spec.guest, spec.disk_images()) else {
         return Ok(());
     };
-    let program = guest.program()?;
+    let program = guest.program();
     if program.is_container || program.kernel.is_some() {
         return Ok(());
     }

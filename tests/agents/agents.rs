@@ -29,7 +29,8 @@ use lockstep_cluster::state::{HostView, Versioned, View, Vm};
 use lockstep_hypervisor::status::Role;
 use lockstep_replication::ReleaseOn;
 use lockstep_replication::phase::Phase;
-use lockstep_spec::{Guest, Log, Spec};
+use lockstep_spec::protection::MachineLog;
+use lockstep_spec::{Guest, VmSpec};
 use seeds::seeds;
 use support::Random;
 
@@ -57,16 +58,16 @@ fn world(random: &mut Random, injected_bug: InjectedBug) -> World {
     let memory = |random: &mut Random| if tight { 64 } else { 32 * (1 + random.below(3)) };
     let mut specs = Vec::new();
     for vm in 0..vms {
-        let spec = Spec {
+        let spec = VmSpec {
             guest: Some(Guest { name: "kv".into(), ..Guest::default() }),
             memory_mib: memory(random),
             backups: u32::from(random.below(6) > 0),
             restart: random.below(3) == 0,
-            log: (random.below(2) == 0).then(|| Log {
-                quorum: "2/3".into(),
+            log: (random.below(2) == 0).then(|| MachineLog {
+                quorum: "2/3".parse().unwrap(),
                 release_on: *random.pick(&[ReleaseOn::Backup, ReleaseOn::Quorum, ReleaseOn::Both]),
             }),
-            ..Spec::default()
+            ..VmSpec::default()
         };
         specs.push((format!("vm{vm}"), spec));
     }
@@ -206,7 +207,7 @@ fn a_host_whose_agent_was_gone_is_chosen_as_soon_as_it_is_back() {
         Placement { number: 1, primary: Some("a".into()), backup: Some("b".into()), ..Placement::default() };
     let vm = Vm {
         register: Some(Claim { generation: 1, host: 1, host_name: "a".into(), shared_with: None, control: None }),
-        spec: Some(Versioned { is: Spec { memory_mib: 64, backups: 1, ..Spec::default() }, version: 0 }),
+        spec: Some(Versioned { is: VmSpec { memory_mib: 64, backups: 1, ..VmSpec::default() }, version: 0 }),
         placement: Some(Versioned { is: placement, version: 0 }),
         sides: vec![side],
     };
@@ -248,11 +249,11 @@ fn a_vm_that_is_lost_right_after_it_was_restored_is_restored_again() {
         without: BTreeMap::from([("vm".into(), 1)]),
         ..Host::default()
     };
-    let spec = Spec {
+    let spec = VmSpec {
         memory_mib: 64,
         guest: Some(Guest { name: "kv".into(), ..Guest::default() }),
-        log: Some(Log { quorum: "2/3".into(), release_on: ReleaseOn::Backup }),
-        ..Spec::default()
+        log: Some(MachineLog { quorum: "2/3".parse().unwrap(), release_on: ReleaseOn::Backup }),
+        ..VmSpec::default()
     };
     // All hosts were asked, and none has the VM.
     let placement = Placement { number: 1, boot: Some(0), restore: Some(1), asked: true, ..Placement::default() };
@@ -284,7 +285,7 @@ fn a_vm_boots_on_a_host_that_has_a_partner() {
         ..Host::default()
     };
     let hosts = [("a", "rare kind", 1024), ("b", "one kind", 64), ("c", "one kind", 64)].map(host);
-    let spec = Spec { guest: Some(Guest { name: "kv".into(), ..Guest::default() }), backups: 1, ..Spec::default() };
+    let spec = VmSpec { guest: Some(Guest { name: "kv".into(), ..Guest::default() }), backups: 1, ..VmSpec::default() };
     let (mut world, mut random) = (World::new(&hosts, &[("vm".into(), spec)], InjectedBug::None), Random::new(1));
     (0..QUIET).for_each(|_| world.turn(&mut random, 100));
     world.is_settled().unwrap();
@@ -295,7 +296,7 @@ fn a_vm_boots_on_a_host_that_has_a_partner() {
 fn a_guest_that_keeps_crashing_waits_longer_each_time() {
     let host = Host { name: "a".into(), capacity_mib: 64, ..Host::default() };
     let guest = Some(Guest { name: "kv".into(), ..Guest::default() });
-    let spec = Spec { guest, backups: 0, restart: true, ..Spec::default() };
+    let spec = VmSpec { guest, backups: 0, restart: true, ..VmSpec::default() };
     let (mut world, mut random) = (World::new(&[host], &[("vm".into(), spec)], InjectedBug::None), Random::new(1));
     let mut pause_after = |(rounds, is_killed): (u64, bool)| {
         while world.is_settled().is_err() {

@@ -10,7 +10,8 @@ use lockstep_cluster::scheduling::advice::advice;
 use lockstep_cluster::scheduling::scheduler::{Act, decide};
 use lockstep_cluster::scheduling::times::Times;
 use lockstep_replication::ReleaseOn;
-use lockstep_spec::{Guest, Log, Spec};
+use lockstep_spec::protection::MachineLog;
+use lockstep_spec::{Guest, VmSpec};
 use seeds::seeds;
 use support::Random;
 
@@ -27,13 +28,13 @@ const DEADLINE: u64 = 3000;
 /// For so many rounds nothing may happen then. A restore begins earlier.
 const QUIET: u64 = 50;
 
-fn service(log: Option<ReleaseOn>) -> Spec {
-    let log = log.map(|release_on| Log { quorum: "2/3".into(), release_on });
-    Spec { guest: Some(Guest { name: "kv".into(), ..Guest::default() }), restart: true, log, ..Spec::default() }
+fn service(log: Option<ReleaseOn>) -> VmSpec {
+    let log = log.map(|release_on| MachineLog { quorum: "2/3".parse().unwrap(), release_on });
+    VmSpec { guest: Some(Guest { name: "kv".into(), ..Guest::default() }), restart: true, log, ..VmSpec::default() }
 }
 
 /// Its storage nodes are beside its arbiters, so a log has its quorum whenever those have their majority.
-fn cluster(machines: &[&str], specs: &[Spec], injected_bug: InjectedBug) -> World {
+fn cluster(machines: &[&str], specs: &[VmSpec], injected_bug: InjectedBug) -> World {
     let host = |name: &&str| Host { name: name.to_string(), capacity_mib: 1024, ..Host::default() };
     let specs = Vec::from_iter(specs.iter().enumerate().map(|(index, spec)| (format!("vm{index}"), spec.clone())));
     let mut world = World::new(&Vec::from_iter(machines.iter().map(host)), &specs, injected_bug);
@@ -60,7 +61,7 @@ fn run(machines: &[&str], seed: u64, injected_bug: InjectedBug) -> Result<World,
     let specs = [(); 2].map(|()| {
         let logs = [None, Some(ReleaseOn::Backup), Some(ReleaseOn::Quorum), Some(ReleaseOn::Both)];
         let log = random.pick(&logs).filter(|_| [THREE, FIVE].contains(&machines));
-        Spec { backups: u32::from(random.below(6) > 0), restart: random.below(4) > 0, ..service(log) }
+        VmSpec { backups: u32::from(random.below(6) > 0), restart: random.below(4) > 0, ..service(log) }
     });
     let mut world = cluster(machines, &specs, injected_bug);
     let (mut left, sees, calm) = (world.hosts(), 20 + random.below(81), 1 + random.below(4));

@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use lockstep_agent::state_machine::{Bug, Sickness};
 use lockstep_cluster::records::Host;
 use lockstep_replication::ReleaseOn;
-use lockstep_spec::{Card, Guest, Log, Spec};
+use lockstep_spec::card::Card;
+use lockstep_spec::protection::MachineLog;
+use lockstep_spec::{Guest, VmSpec};
 use seeds::seeds;
 use support::Random;
 
@@ -29,10 +31,10 @@ const ESCAPE: u64 = 600;
 const KINDS: u64 = 14;
 const MEMORY_MIB: u64 = 64;
 
-fn service() -> Spec {
+fn service() -> VmSpec {
     let guest = Some(Guest { name: "kv".into(), ..Guest::default() });
-    let net = Some(Card { tap: Some("tap0".into()), settings: String::new() });
-    Spec { guest, net, disk: Some("chain://data".into()), memory_mib: MEMORY_MIB, ..Spec::default() }
+    let net = Some(Card::for_agents("tap=tap0").unwrap());
+    VmSpec { guest, net, disk: Some("chain://data".parse().unwrap()), memory_mib: MEMORY_MIB, ..VmSpec::default() }
 }
 
 /// A cluster, and a client of each VM.
@@ -45,7 +47,7 @@ struct Run {
 
 impl Run {
     /// All VMs are protected. `slots`: how many replicas fit on a host.
-    fn new(machines: &[&str], slots: u64, specs: Vec<Spec>, mut random: Random, bug: InjectedBug) -> Self {
+    fn new(machines: &[&str], slots: u64, specs: Vec<VmSpec>, mut random: Random, bug: InjectedBug) -> Self {
         let host = |name: &&str| Host {
             name: name.to_string(),
             addresses: vec![name.to_string()],
@@ -92,8 +94,8 @@ fn break_a_part(seed: u64, bug: InjectedBug) -> Result<World, String> {
     let machines = *random.pick(&[TWO_AND_WITNESS, THREE, THREE, FIVE]);
     let hosts = machines.iter().filter(|name| **name != WITNESS).count();
     let specs = Vec::from_iter((0..hosts).map(|_| {
-        let log = Log { quorum: "2/3".into(), release_on: ReleaseOn::Both };
-        Spec { restart: true, log: (hosts > 2 && random.below(2) == 0).then_some(log), ..service() }
+        let log = MachineLog { quorum: "2/3".parse().unwrap(), release_on: ReleaseOn::Both };
+        VmSpec { restart: true, log: (hosts > 2 && random.below(2) == 0).then_some(log), ..service() }
     }));
     // With two slots, all hosts are full.
     let slots = *random.pick(&[2, 2, 3, 5]);

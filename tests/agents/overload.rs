@@ -7,7 +7,8 @@
 use lockstep_agent::state_machine::Bug;
 use lockstep_cluster::records::Host;
 use lockstep_replication::ReleaseOn;
-use lockstep_spec::{Guest, Log, Spec};
+use lockstep_spec::protection::MachineLog;
+use lockstep_spec::{Guest, VmSpec};
 use seeds::seeds;
 use support::Random;
 
@@ -33,8 +34,8 @@ impl Run {
     fn new(vms: u64, seed: u64, bug: Bug) -> Self {
         let hosts = HOSTS.map(|name| Host { name: name.into(), capacity_mib: 64 * vms, ..Host::default() });
         let guest = Some(Guest { name: "kv".into(), ..Guest::default() });
-        let log = Some(Log { quorum: "2/3".into(), release_on: ReleaseOn::Both });
-        let spec = Spec { guest, log, memory_mib: 64, timeout_ms: 1000, ..Spec::default() };
+        let log = Some(MachineLog { quorum: "2/3".parse().unwrap(), release_on: ReleaseOn::Both });
+        let spec = VmSpec { guest, log, memory_mib: 64, timeout_ms: 1000, ..VmSpec::default() };
         let vms = Vec::from_iter((0..vms).map(|index| format!("vm{index}")));
         let specs = Vec::from_iter(vms.iter().map(|name| (name.clone(), spec.clone())));
         let mut world = World::new(&hosts, &specs, InjectedBug::InAgent(bug));

@@ -7,7 +7,8 @@ use lockstep_agent::state_machine::Bug;
 use lockstep_cluster::records::Host;
 use lockstep_cluster::state::Condition;
 use lockstep_replication::ReleaseOn;
-use lockstep_spec::{Guest, Log, Spec};
+use lockstep_spec::protection::MachineLog;
+use lockstep_spec::{Guest, VmSpec};
 use seeds::seeds;
 use support::Random;
 
@@ -18,9 +19,9 @@ const VM: &str = "vm";
 /// Enough rounds for several starts that fail.
 const SETTLED: u64 = 600;
 
-fn cluster(hosts: u64, spec: Spec, injected_bug: InjectedBug) -> World {
+fn cluster(hosts: u64, spec: VmSpec, injected_bug: InjectedBug) -> World {
     let host = |it| Host { name: format!("h{it}"), capacity_mib: 128, ..Host::default() };
-    let spec = Spec { guest: Some(Guest { name: "kv".into(), ..Guest::default() }), memory_mib: 64, ..spec };
+    let spec = VmSpec { guest: Some(Guest { name: "kv".into(), ..Guest::default() }), memory_mib: 64, ..spec };
     let mut world = World::new(&Vec::from_iter((0..hosts).map(host)), &[(VM.into(), spec)], injected_bug);
     (world.arbiters, world.starts_fail) = (world.hosts(), false);
     world
@@ -28,8 +29,10 @@ fn cluster(hosts: u64, spec: Spec, injected_bug: InjectedBug) -> World {
 
 fn run(seed: u64, injected_bug: InjectedBug) {
     let random = &mut Random::new(seed);
-    let log = (random.below(2) == 0).then(|| Log { quorum: "2/3".into(), release_on: ReleaseOn::Both });
-    let mut world = cluster(3, Spec { log, backups: u32::from(random.below(3) > 0), ..Spec::default() }, injected_bug);
+    let log =
+        (random.below(2) == 0).then(|| MachineLog { quorum: "2/3".parse().unwrap(), release_on: ReleaseOn::Both });
+    let mut world =
+        cluster(3, VmSpec { log, backups: u32::from(random.below(3) > 0), ..VmSpec::default() }, injected_bug);
     let sees = 30 + random.below(70);
     let turn = |world: &mut World, random: &mut Random, least: u64, more: u64| {
         for _ in 0..least + random.below(more) {
@@ -82,7 +85,7 @@ fn each_injected_bug_is_found() {
 
 #[test]
 fn a_new_vm_waits_for_its_first_backup_also_under_a_used_name() {
-    let (mut world, random) = (cluster(1, Spec::default(), InjectedBug::None), &mut Random::new(1));
+    let (mut world, random) = (cluster(1, VmSpec::default(), InjectedBug::None), &mut Random::new(1));
     world.remove_and_create(VM, "");
     (0..100).for_each(|_| world.turn(random, 100));
     assert_eq!(world.view().vms[VM].condition(), Condition::Waiting);

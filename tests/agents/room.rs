@@ -3,7 +3,8 @@
 use lockstep_cluster::records::Host;
 use lockstep_cluster::state::Condition;
 use lockstep_replication::ReleaseOn;
-use lockstep_spec::{Guest, Log, Spec};
+use lockstep_spec::protection::MachineLog;
+use lockstep_spec::{Guest, VmSpec};
 use support::Random;
 
 use crate::agent_simulator::world::{InjectedBug, World};
@@ -15,8 +16,8 @@ const SETTLED: u64 = 400;
 fn full_cluster(hosts: u64, random: &mut Random) -> World {
     let host = |it| Host { name: format!("h{it}"), capacity_mib: 128, ..Host::default() };
     let guest = Some(Guest { name: "kv".into(), ..Guest::default() });
-    let log = Some(Log { quorum: "3/5".into(), release_on: ReleaseOn::Both });
-    let spec = Spec { guest, log, memory_mib: 64, restart: true, ..Spec::default() };
+    let log = Some(MachineLog { quorum: "3/5".parse().unwrap(), release_on: ReleaseOn::Both });
+    let spec = VmSpec { guest, log, memory_mib: 64, restart: true, ..VmSpec::default() };
     let specs = Vec::from_iter((0..hosts).map(|it| (format!("vm{it}"), spec.clone())));
     let mut world = World::new(&Vec::from_iter((0..hosts).map(host)), &specs, InjectedBug::None);
     world.starts_fail = false;

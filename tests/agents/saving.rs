@@ -5,11 +5,11 @@ use lockstep_cluster::scheduling::times::Times;
 use lockstep_cluster::state::{Versioned, View, Vm};
 use lockstep_hypervisor::keeper::Limits;
 use lockstep_hypervisor::status::Role;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 
 #[test]
 fn a_vm_is_not_lost_however_long_its_recording_takes() {
-    let spec = Some(Versioned { is: Spec { keep: Some(Limits::default()), ..Spec::default() }, version: 0 });
+    let spec = Some(Versioned { is: VmSpec { keep: Some(Limits::default()), ..VmSpec::default() }, version: 0 });
     for (sides, is_lost) in [(vec![Replica { role: Role::Retired, ..Replica::default() }], false), (Vec::new(), true)] {
         let (mut view, mut times) = (View::default(), Times::default());
         view.vms.insert("vm".into(), Vm { spec: spec.clone(), sides, ..Vm::default() });

@@ -7,7 +7,7 @@ use lockstep_cluster::scheduling::times::Times;
 use lockstep_cluster::state::{HostView, Versioned, View, Vm};
 use lockstep_hypervisor::status::Role;
 use lockstep_replication::phase::Phase;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 
 /// What the agent of `b` does when its replica, the backup of `a` so far, reports this role and state.
 fn acts(role: Role, state: Phase) -> Vec<Act> {
@@ -19,7 +19,7 @@ fn acts(role: Role, state: Phase) -> Vec<Act> {
     let placement =
         Placement { primary: Some("a".into()), backup: Some("b".into()), protected: true, ..Placement::default() };
     let vm = Vm {
-        spec: Some(Versioned { is: Spec::default(), version: 0 }),
+        spec: Some(Versioned { is: VmSpec::default(), version: 0 }),
         placement: Some(Versioned { is: placement, version: 0 }),
         sides: vec![Replica {
             host: "b".into(),

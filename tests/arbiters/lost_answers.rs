@@ -9,7 +9,7 @@ use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_cluster::state::writer::{Writer, Written};
 use lockstep_os::task::Runtime;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 use lockstep_testbed::ensemble::{Arbiters, Kind};
 use lockstep_testbed::proxy::{Carrier, Proxy};
 use support::recording::process::{lockstep, text};
@@ -48,7 +48,7 @@ fn a_vm_that_was_forgotten_without_an_answer_is_no_error() {
     let Ok(ArbiterUri::ZooKeeper(parsed)) = uri.parse() else { panic!("a URI") };
     let (writer, runtime) = (Writer::new(Sessions::open(&parsed).unwrap()), Runtime::single_threaded().unwrap());
     for command in [&["forget"][..], &["unprotect", "--forget"]] {
-        let written = runtime.block_on(writer.specify("vm", (&Spec::default(), None), None));
+        let written = runtime.block_on(writer.specify("vm", (&VmSpec::default(), None), None));
         assert_eq!(written.unwrap(), Written::Done);
         let proxy = Proxy::with(Ipv4Addr::LOCALHOST.into(), server.parse().unwrap(), LosesAnAnswer::default()).unwrap();
         let proxied = uri.replace(&server, &proxy.address().to_string());

@@ -17,6 +17,7 @@ mod console_cli;
 mod console_input;
 mod console_wire;
 mod damaged_images;
+mod damaged_records;
 mod divergence;
 mod documentation;
 mod dokuwiki;

@@ -128,7 +128,7 @@ impl Listing {
     /// The same with its commands and health checks, which may have passwords.
     pub fn details(&self, name: &str) -> Value {
         let mut json = self.json(name);
-        set_specs(&mut json, &self.seen.view.vms[name], lockstep_spec::Spec::without_variables);
+        set_specs(&mut json, &self.seen.view.vms[name], lockstep_spec::VmSpec::without_variables);
         json
     }
 }

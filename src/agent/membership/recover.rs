@@ -184,8 +184,7 @@ impl<'a> Old<'a> {
 
         let (paths, mut records) = (Paths::below(DEFAULT_ROOT), lockstep_cluster::state::raw_nodes::Tree::default());
         for (path, data) in self.tree.contents() {
-            records
-                .put((path.into(), Some(lockstep_cluster::state::raw_nodes::Node { data: data.into(), version: 0 })));
+            records.put((path.into(), Some(lockstep_cluster::state::raw_nodes::Node::new(data.into(), 0))));
         }
         let write = |path: String, data: Vec<u8>| tree.put(&path, data.into());
         let vms = recover_vms(&View::of(&records, &paths), &paths, &self.me.name, &volumes, write);

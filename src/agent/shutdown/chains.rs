@@ -87,7 +87,8 @@ fn goes_on(view: &View, catalogue: &Catalogue, volume: &VolumeRecord, staying: &
 mod tests {
     use lockstep_cluster::records::{Host, Replica};
     use lockstep_cluster::state::{HostView, Versioned, Vm};
-    use lockstep_spec::{Log, Spec};
+    use lockstep_spec::VmSpec;
+    use lockstep_spec::protection::MachineLog;
     use lockstep_store::catalogue::Owner;
     use lockstep_store::chain::config::Config;
     use lockstep_store::machine_log::configuration::{Configuration, Member, Replicas};
@@ -110,8 +111,9 @@ mod tests {
             view.hosts.insert(name, HostView { record: Some(agent), ..HostView::default() });
         }
         let sides = vec![Replica { host: "3".into(), ..Replica::default() }];
-        let log = has_log.then(|| Log { quorum: "2/3".into(), release_on: lockstep_replication::ReleaseOn::Both });
-        let spec = Some(Versioned { is: Spec { log, ..Spec::default() }, version: 0 });
+        let log = has_log
+            .then(|| MachineLog { quorum: "2/3".parse().unwrap(), release_on: lockstep_replication::ReleaseOn::Both });
+        let spec = Some(Versioned { is: VmSpec { log, ..VmSpec::default() }, version: 0 });
         view.vms.insert("db".into(), Vm { sides, spec, ..Vm::default() });
         let replicas = Replicas::new(members, 2).unwrap();
         catalogue.begin_log("db", Configuration { epoch: 1, generation: 1, replicas, next: None });

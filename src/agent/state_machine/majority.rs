@@ -162,7 +162,8 @@ impl Minority {
 mod tests {
     use lockstep_cluster::records::{Host, Replica};
     use lockstep_cluster::state::Versioned;
-    use lockstep_spec::{Log, Spec};
+    use lockstep_spec::VmSpec;
+    use lockstep_spec::protection::MachineLog;
 
     use super::*;
     use crate::reconciler::Origin;
@@ -177,7 +178,7 @@ mod tests {
     /// The verdict of `b` and its second, if the witness answers from this second on.
     fn verdict(back_at_s: u64) -> Option<(bool, u64)> {
         let mut view = View::default();
-        let spec = Spec { disk: Some("chain://data".into()), ..Spec::default() };
+        let spec = VmSpec { disk: Some("chain://data".parse().unwrap()), ..VmSpec::default() };
         view.vms.insert("vm".into(), Vm { spec: Some(Versioned { is: spec, version: 0 }), ..Vm::default() });
         let agent = Host { name: "a".into(), ..Host::default() };
         view.hosts.entry("a".into()).or_default().record = Some(agent);
@@ -197,10 +198,13 @@ mod tests {
 
     #[test]
     fn a_vm_with_a_volume_and_no_log_ends_and_does_not_start_while_the_arbiter_lingers() {
-        let log = Log { quorum: "2/3".into(), release_on: lockstep_replication::ReleaseOn::Both };
+        let log = MachineLog { quorum: "2/3".parse().unwrap(), release_on: lockstep_replication::ReleaseOn::Both };
         let (mut view, volume) = (View::default(), Some("chain://data"));
         for (name, disk, log) in [("diskless", None, None), ("logged", volume, Some(log)), ("plain", volume, None)] {
-            let spec = Some(Versioned { is: Spec { disk: disk.map(Into::into), log, ..Spec::default() }, version: 0 });
+            let spec = Some(Versioned {
+                is: VmSpec { disk: disk.map(|disk| disk.parse().unwrap()), log, ..VmSpec::default() },
+                version: 0,
+            });
             let replica = |host: &str, role| Replica { host: host.into(), role, generation: 1, ..Replica::default() };
             let sides = vec![replica("b", Role::Primary), replica("c", Role::Backup)];
             view.vms.insert(name.into(), Vm { spec, sides, placement: Some(Versioned::default()), ..Vm::default() });

@@ -14,7 +14,7 @@ use lockstep_cluster::state::View;
 use lockstep_cluster::state::watcher::Seen;
 use lockstep_hypervisor::control::commands::{PATIENCE, SWITCH_PATIENCE};
 use lockstep_hypervisor::status::PairStatus;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 
 use super::host_state::Health;
 use crate::reconciler::{Here, Origin};
@@ -180,7 +180,7 @@ pub struct Slot {
 pub struct Start {
     pub slot: Slot,
     pub origin: Origin,
-    pub spec: Spec,
+    pub spec: VmSpec,
     /// Whether a guest that boots does not wait for a backup.
     pub is_alone: bool,
     /// Whether the host that has run the VM last executes guests in another way. `None`: the agent has not seen it.

@@ -15,8 +15,7 @@ use lockstep_image::roots::RootId;
 use lockstep_operations::orders::Managed;
 use lockstep_operations::volumes::{least_used, staged_name, unreachable, wait_for_chain};
 use lockstep_operations::{lone, protect, volumes};
-use lockstep_spec::Spec;
-use lockstep_spec::protection::Quorum;
+use lockstep_spec::VmSpec;
 use lockstep_store::catalogue::Known;
 use lockstep_store::transfer::{Check, Image, Transfer};
 use lockstep_tree::listing;
@@ -106,8 +105,8 @@ fn path_of(file: &File) -> PathBuf {
 }
 
 /// Drops what would keep a VM from booting in this cluster, which may be smaller than the lost one.
-fn fit(vm: &str, spec: &mut Spec, view: &View, nodes: usize) {
-    if let Some(log) = spec.log.take_if(|log| log.quorum.parse::<Quorum>().is_ok_and(|it| it.nodes() > nodes)) {
+fn fit(vm: &str, spec: &mut VmSpec, view: &View, nodes: usize) {
+    if let Some(log) = spec.log.take_if(|log| log.quorum.nodes() > nodes) {
         note!("`{vm}` gets no log. With more hosts: lockstep update {vm} --log-quorum {}", log.quorum);
     }
     if spec.backups > 0 && view.hosts.values().filter(|host| host.record.is_some()).count() < 2 {
@@ -165,7 +164,7 @@ async fn install(managed: &mut Managed, download: &Download, options: &Restore) 
         manifest.volumes.is_empty() || !catalogue.nodes.is_empty(),
         "there are no storage nodes: start the agents with --store DIR"
     );
-    let exists = !owner.vms(&view).is_empty() || manifest.volumes.keys().any(|it| catalogue.volumes.contains_key(it));
+    let exists = !owner.vms(&view)?.is_empty() || manifest.volumes.keys().any(|it| catalogue.volumes.contains_key(it));
     ensure!(
         options.replaces || !exists,
         "{owner} or one of its volumes exists already. --replace stops it, and keeps the volumes under other names"

@@ -57,7 +57,7 @@ pub async fn serve(arbiter: &ArbiterUri, id: u32, images: PathBuf) -> anyhow::Re
 fn disks(settings: &Settings) -> anyhow::Result<BTreeSet<String>> {
     let mut disks = BTreeSet::new();
     for vm in settings.vms.values() {
-        let mounts = vm.spec.guest.clone().unwrap_or_default().program()?.mounts()?;
+        let mounts = vm.spec.program().mounts()?;
         disks.extend(vm.spec.volumes().into_iter().filter(|it| !mounts.named.iter().any(|own| own.name == *it)));
     }
     Ok(disks)
@@ -90,7 +90,7 @@ impl Worker {
             self.snapshots.delete(left).await?;
         }
         let view = reader::read_any(&self.sessions).await?;
-        for (name, vm) in self.row.owner.vms(&view) {
+        for (name, vm) in self.row.owner.vms(&view)? {
             vm.spec.iter().try_for_each(|spec| check_disk(name, &spec.is))?;
         }
         let (name, retention) = match &self.row.repository {

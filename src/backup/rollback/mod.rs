@@ -23,7 +23,7 @@ use lockstep_operations::orders::Managed;
 use lockstep_operations::protect::saved;
 use lockstep_operations::volumes::{least_used, staged_name, unreachable, wait_for_chain};
 use lockstep_operations::{lifecycle, update};
-use lockstep_spec::{Guest, Spec};
+use lockstep_spec::{Guest, VmSpec};
 use lockstep_store::transfer::{Check, Transfer};
 
 pub use self::order::start;
@@ -79,7 +79,7 @@ fn alternatives(all: &[Snapshot], default: &Snapshot) -> Vec<String> {
 }
 
 /// A line for each image of a VM.
-fn images(vm: &str, spec: &Spec) -> String {
+fn images(vm: &str, spec: &VmSpec) -> String {
     let digest =
         spec.origin().and_then(|origin| Some(format!(" ({})", origin.rsplit_once('@')?.1))).unwrap_or_default();
     let line = |(service, image): (Option<String>, String)| match service {
@@ -156,7 +156,7 @@ impl Rollback {
         self.alternatives.iter().for_each(|alternative| note!("{alternative}"));
         print(&String::from_iter(self.settings.vms.iter().map(|(vm, then)| images(vm, &then.spec))))?;
         let mut present = self.settings.volumes();
-        for (vm, state) in owner.vms(&view) {
+        for (vm, state) in owner.vms(&view)? {
             let Some(now) = &state.spec else { continue };
             present.extend(now.is.volumes());
             match self.settings.vms.get(vm) {

@@ -7,7 +7,7 @@ use std::path::Path;
 use lockstep_cluster::state::View;
 use lockstep_image::tree::{Kind, Tree};
 use lockstep_operations::roots::{files_of, first_difference};
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 use lockstep_spec::root_files::ProgramRoot;
 
 use crate::snapshots::Cause;
@@ -16,7 +16,7 @@ use crate::snapshots::Cause;
 const CONFIGURATION_DIRECTORIES: [&str; 3] = ["etc", "conf", "config"];
 
 /// What is new in the root image of `new`. All is if there is no `old` one, or if they cannot be compared.
-pub(super) async fn between(view: &View, old: Option<&Spec>, new: &Spec) -> Option<Cause> {
+pub(super) async fn between(view: &View, old: Option<&VmSpec>, new: &VmSpec) -> Option<Cause> {
     match old {
         Some(old) if old.has_same_image(new) => None,
         Some(old) => Some(compare(view, old, new).await.unwrap_or(Cause::Image)),
@@ -24,7 +24,7 @@ pub(super) async fn between(view: &View, old: Option<&Spec>, new: &Spec) -> Opti
     }
 }
 
-async fn compare(view: &View, old: &Spec, new: &Spec) -> anyhow::Result<Cause> {
+async fn compare(view: &View, old: &VmSpec, new: &VmSpec) -> anyhow::Result<Cause> {
     let (old_roots, new_roots) = (ProgramRoot::all(old)?, ProgramRoot::all(new)?);
     if old.origin() != new.origin()
         || old_roots.iter().map(|it| &it.service).ne(new_roots.iter().map(|it| &it.service))

@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_compose::schedule::{ScheduleSettings, Timing};
 use lockstep_hypervisor::disk::spec::Remote;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 use tokio::time::{sleep, timeout};
 
 use super::calendar::{self, Zone};
@@ -171,7 +171,7 @@ pub async fn remove(sessions: &Arc<Sessions>, owner: &Owner) -> anyhow::Result<(
 }
 
 /// Fails if a snapshot would lack a disk that this VM writes.
-pub fn check_disk(vm: &str, spec: &Spec) -> anyhow::Result<()> {
+pub fn check_disk(vm: &str, spec: &VmSpec) -> anyhow::Result<()> {
     let is_covered =
         spec.disk_spec().is_none_or(|disk| disk.read_only || matches!(disk.remote, Some(Remote::Chain(_))));
     ensure!(is_covered, "snapshots need volumes, and the disk of `{vm}` is none (lockstep volume import)");

@@ -42,9 +42,8 @@ pub enum Owner {
 impl Owner {
     /// A VM's project, or else the VM itself.
     pub fn of(name: &str, vm: &Vm) -> Self {
-        let label = vm.spec.as_ref().and_then(|spec| spec.is.at_next_boot().guest?.program().ok()?.service);
-        match label.as_ref().and_then(|label| label.split_once('/')) {
-            Some((project, _)) => Owner::Project(project.into()),
+        match vm.next_program().own_service() {
+            Some(service) => Owner::Project(service.project.clone()),
             None => Owner::Vm(name.into()),
         }
     }
@@ -55,9 +54,18 @@ impl Owner {
         name
     }
 
-    /// Its VMs, without those of `compose run`.
-    pub fn vms<'a>(&self, view: &'a View) -> Vec<(&'a String, &'a Vm)> {
-        view.vms.iter().filter(|(name, vm)| Owner::of(name, vm) == *self).collect()
+    /// Its VMs, without those of `compose run`. Fails if the record of one that may be among them cannot be read.
+    pub fn vms<'a>(&self, view: &'a View) -> anyhow::Result<Vec<(&'a String, &'a Vm)>> {
+        match self {
+            Owner::Project(project) => view.check_project(project)?,
+            Owner::Vm(vm) => view.check_spec(vm)?,
+        }
+        Ok(view.vms.iter().filter(|(name, vm)| Owner::of(name, vm) == *self).collect())
+    }
+
+    /// Whether it is known to have no VMs.
+    pub fn is_down(&self, view: &View) -> bool {
+        self.vms(view).is_ok_and(|vms| vms.is_empty())
     }
 
     /// The command that goes back to one of its snapshots, by default to that before the last update.

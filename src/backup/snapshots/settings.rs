@@ -13,7 +13,8 @@ use lockstep_cluster::records::table::{MAX_BYTES, directories, stop_timeouts};
 use lockstep_cluster::state::replica_status::REPLICA_PATIENCE;
 use lockstep_cluster::state::{View, Vm, reader};
 use lockstep_image::roots::RootId;
-use lockstep_spec::{Guest, Spec};
+use lockstep_spec::options::Options;
+use lockstep_spec::{Guest, VmSpec};
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 use zookeeper_client as zk;
@@ -35,7 +36,7 @@ pub struct Settings {
 #[serde(default)]
 pub struct SavedVm {
     /// Without pending changes and previous settings.
-    pub spec: Spec,
+    pub spec: VmSpec,
     /// Whether it had ended, and was not to boot again.
     pub is_stopped: bool,
     /// What the Docker API shows of the VM's services.
@@ -55,15 +56,15 @@ fn path(sessions: &Sessions, snapshot: &str) -> String {
 }
 
 /// The guest of a pod that does not start the services again which have done their job.
-async fn without_finished_jobs(vm: &Vm, spec: &Spec) -> Option<Guest> {
+async fn without_finished_jobs(vm: &Vm, spec: &VmSpec) -> Option<Guest> {
     let guest = spec.guest.clone()?;
-    let mut options = guest.parsed_options().ok()?;
+    let mut options = Options::clone(&guest.options);
     let mut jobs = Vec::from_iter(options.program.skipped_at_boot().map(|container| container.name.clone()));
     let runner = vm.runner().filter(|_| !jobs.is_empty())?;
     let services = runner.port().status(REPLICA_PATIENCE).await.ok()?.services;
     jobs.retain(|name| services.iter().any(|it| it.name == *name && it.end.is_some() && !it.has_crashed));
     options.program.started.retain(|name| !jobs.contains(name));
-    Some(Guest { options: options.words(), ..guest })
+    Some(Guest { options: Arc::new(options), ..guest })
 }
 
 impl Settings {
@@ -71,11 +72,11 @@ impl Settings {
     pub(crate) async fn capture(sessions: &Arc<Sessions>, view: &View, owner: &Owner) -> anyhow::Result<Self> {
         let (mut listings, timeouts) = (listings::table(sessions).read().await?, stop_timeouts(sessions).read().await?);
         let mut settings = Settings::default();
-        for (name, vm) in owner.vms(view) {
+        for (name, vm) in owner.vms(view)? {
             let Some(spec) = vm.spec.as_ref().map(|spec| &spec.is) else { continue };
             let guest = without_finished_jobs(vm, spec).await.or_else(|| spec.guest.clone());
             let saved = SavedVm {
-                spec: Spec { guest, next_boot: None, previous: None, ..spec.clone() },
+                spec: VmSpec { guest, next_boot: None, previous: None, ..spec.clone() },
                 is_stopped: vm.stays_down(),
                 listing: listings.remove(name).filter(|row| row.id == spec.id),
                 stop_timeout_ms: timeouts.get(name).copied(),

@@ -7,8 +7,9 @@ use std::time::Duration;
 use lockstep_arbiter::SharedValue;
 use lockstep_hypervisor::host::events::Event;
 use lockstep_os::maxima::maximum;
-use lockstep_spec::document::{Document, MAX_BYTES, RecordError, VERSION};
+use lockstep_spec::document::{Document, MAX_BYTES, RecordError, VERSION, rewrite};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 /// How many events are kept.
 pub const KEPT: usize = 64;
@@ -96,9 +97,16 @@ pub fn keep(history: &dyn SharedValue, events: &mpsc::Receiver<Event>) {
 /// Writes one event into a VM's history. May block for seconds.
 pub fn append(events: &dyn SharedValue, event: &Event) -> Result<(), HistoryError> {
     loop {
-        let (number, mut history) = RecentEvents::read(events)?;
+        let stored = events.read().map_err(HistoryError::Arbiter)?;
+        let (number, stored) = stored.unwrap_or_else(|| (0, RecentEvents::default().to_bytes()));
+        let mut history = RecentEvents::from_bytes(&stored)?;
+        let before = json!(history);
         history.append(event);
-        if events.set(number + 1, &history.to_bytes()).map_err(HistoryError::Arbiter)? {
+        let stored = serde_json::from_slice(&stored).map_err(RecordError::Json)?;
+        let whole = rewrite(&stored, &before, json!(history)).to_string().into_bytes();
+        // Nobody could read a longer record.
+        let bytes = if whole.len() <= MAX_BYTES { whole } else { history.to_bytes() };
+        if events.set(number + 1, &bytes).map_err(HistoryError::Arbiter)? {
             return Ok(());
         }
         // Another host was faster.

@@ -3,8 +3,8 @@
 //!
 //! A placement does not decide which host may run the VM. The VM's register does, and the placement follows it.
 
-use lockstep_spec::document::{Document, VERSION};
-use lockstep_spec::{RestartPolicy, Spec};
+use lockstep_spec::document::{Document, UnknownFields, VERSION};
+use lockstep_spec::{RestartPolicy, VmSpec};
 use serde::{Deserialize, Serialize};
 
 use crate::local_system::process::Process;
@@ -56,6 +56,9 @@ pub struct Placement {
     pub boot_error: Option<String>,
     /// A message for the operator about the last change.
     pub note: Option<String>,
+    /// What a later release has added to the record.
+    #[serde(flatten)]
+    pub unknown_fields: UnknownFields,
 }
 
 fn is_zero(generation: &u64) -> bool {
@@ -120,6 +123,7 @@ impl Default for Placement {
             lost: None,
             boot_error: None,
             note: None,
+            unknown_fields: UnknownFields::default(),
         }
     }
 }
@@ -132,7 +136,7 @@ impl Document for Placement {
 
 impl Placement {
     /// Whether the guest has ended, and the agents are to boot the next one.
-    pub fn is_to_restart(&self, spec: &Spec) -> bool {
+    pub fn is_to_restart(&self, spec: &VmSpec) -> bool {
         let is_wanted = match spec.restart_policy {
             None => self.crashes > 0,
             Some(RestartPolicy::AtMost(most)) => self.crashes > 0 && (self.restarts < most || spec.next_boot.is_some()),

@@ -12,8 +12,10 @@ use lockstep_arbiter::ensemble::Server;
 use lockstep_arbiter::zookeeper::value::Value;
 use lockstep_arbiter::zookeeper::{Session, Sessions};
 use lockstep_os::task;
+use lockstep_spec::document::rewrite;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::to_value;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use zookeeper_client as zk;
@@ -45,12 +47,19 @@ where
         Table { name, sessions: sessions.clone(), value, rows: PhantomData }
     }
 
-    async fn read_numbered(&self) -> anyhow::Result<(u64, BTreeMap<K, V>)> {
+    fn decode(&self, bytes: &[u8]) -> anyhow::Result<BTreeMap<K, V>> {
+        serde_json::from_slice(bytes).with_context(|| format!("the record `{}` is damaged", self.name))
+    }
+
+    async fn read_bytes(&self) -> anyhow::Result<(u64, Vec<u8>)> {
         let value = self.value.clone();
-        let Some((number, bytes)) = spawn_blocking(move || value.read()).await?.map_err(|error| anyhow!(error))? else {
-            return Ok((0, BTreeMap::new()));
-        };
-        Ok((number, serde_json::from_slice(&bytes).with_context(|| format!("the record `{}` is damaged", self.name))?))
+        let found = spawn_blocking(move || value.read()).await?.map_err(|error| anyhow!(error))?;
+        Ok(found.unwrap_or((0, b"{}".into())))
+    }
+
+    async fn read_numbered(&self) -> anyhow::Result<(u64, BTreeMap<K, V>)> {
+        let (number, bytes) = self.read_bytes().await?;
+        Ok((number, self.decode(&bytes)?))
     }
 
     /// The rows, with every change that was made before the call.
@@ -69,20 +78,20 @@ where
         format!("{}/{}", self.sessions.root(), self.name)
     }
 
-    /// The rows as one server has them. Those of a damaged record, or of one that this user may not read, are none.
-    async fn get(&self, session: &Session) -> Result<BTreeMap<K, V>, zk::Error> {
+    /// The rows as one server has them. An arbiter shows the other users of its host only the status, so they get none.
+    async fn get(&self, session: &Session) -> Result<anyhow::Result<BTreeMap<K, V>>, zk::Error> {
         match session.client.get_data(&self.path()).await {
-            Err(zk::Error::NoNode | zk::Error::NoAuth) => Ok(BTreeMap::new()),
-            found => Ok(serde_json::from_slice(&found?.0).unwrap_or_default()),
+            Err(zk::Error::NoNode | zk::Error::NoAuth) => Ok(Ok(BTreeMap::new())),
+            found => Ok(self.decode(&found?.0)),
         }
     }
 
     /// The same from any server. It costs no flush, and may miss the newest change.
     pub async fn peek(&self) -> anyhow::Result<BTreeMap<K, V>> {
-        Ok(self.get(&self.sessions.any(None).await.1).await?)
+        self.get(&self.sessions.any(None).await.1).await?
     }
 
-    /// Follows the rows until all receivers are gone. While no arbiter answers, they stay as they are.
+    /// Follows the rows until all receivers are gone. While no arbiter answers or the record is damaged, they stay as they are.
     pub fn follow(self) -> Followed<K, V>
     where
         BTreeMap<K, V>: Send + Sync,
@@ -114,25 +123,30 @@ where
         session.barrier(self.sessions.root()).await?;
         loop {
             let (_, watcher) = session.client.check_and_watch_stat(&self.path()).await?;
-            let rows = Some(Arc::new(self.get(session).await?));
-            sender.send_if_modified(|last| std::mem::replace(last, rows) != *last);
+            match self.get(session).await? {
+                Ok(rows) => _ = sender.send_if_modified(|last| last.replace(Arc::new(rows)) != *last),
+                Err(damage) => note!("warning: {damage:#}"),
+            }
             if watcher.changed().await.event_type == zk::EventType::Session {
                 return Ok(());
             }
         }
     }
 
-    /// `change` is called again if another writer was faster.
+    /// `change` is called again if another writer was faster. What a later release has added to the rows stays.
     pub async fn change(&self, change: impl Fn(&mut BTreeMap<K, V>)) -> anyhow::Result<()> {
         loop {
-            let (number, old) = self.read_numbered().await?;
+            let (number, stored) = self.read_bytes().await?;
+            let old = self.decode(&stored)?;
             let mut new = old.clone();
             change(&mut new);
-            let (value, bytes) = (self.value.clone(), serde_json::to_vec(&new)?);
+            if new == old {
+                return Ok(());
+            }
+            let rows = rewrite(&serde_json::from_slice(&stored)?, &to_value(old)?, to_value(new)?);
+            let (value, bytes) = (self.value.clone(), serde_json::to_vec(&rows)?);
             ensure!(bytes.len() <= MAX_BYTES, "the record `{}` would be longer than {MAX_BYTES} bytes", self.name);
-            if new == old
-                || spawn_blocking(move || value.set(number + 1, &bytes)).await?.map_err(|error| anyhow!(error))?
-            {
+            if spawn_blocking(move || value.set(number + 1, &bytes)).await?.map_err(|error| anyhow!(error))? {
                 return Ok(());
             }
         }

@@ -6,7 +6,8 @@ use std::sync::{Mutex, PoisonError};
 
 use lockstep_hypervisor::status::Role;
 use lockstep_replication::ReleaseOn;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
+use lockstep_spec::program::ServiceId;
 
 use super::filter::{Fitting, PlacementErrors, Wanted};
 use super::room::Room;
@@ -22,19 +23,20 @@ fn list<'a>(hosts: impl IntoIterator<Item = &'a String>) -> String {
 }
 
 /// The command that boots a VM which has ended.
-pub fn boot_command(name: &str, spec: &Spec) -> String {
-    let program = spec.at_next_boot().guest.and_then(|guest| guest.program().ok()).unwrap_or_default();
+pub fn boot_command(name: &str, spec: &VmSpec) -> String {
+    let program = spec.next_program();
     let others: String = program.containers.iter().skip(1).map(|other| format!(" {}", other.name)).collect();
-    match program.service.as_deref().and_then(|service| service.split_once('/')) {
-        Some((project, service)) => format!("lockstep compose -p {project} start {service}{others}"),
+    match program.own_service() {
+        Some(ServiceId { project, name: service, .. }) => {
+            format!("lockstep compose -p {project} start {service}{others}")
+        }
         None => format!("lockstep protect {name} --boot-anew"),
     }
 }
 
 /// What ends the wait of a new VM for its first backup.
-fn remedies_for_first_backup(name: &str, spec: &Spec) -> String {
-    let program = spec.guest.as_ref().and_then(|guest| guest.program().ok()).unwrap_or_default();
-    let step = match program.service {
+fn remedies_for_first_backup(name: &str, spec: &VmSpec) -> String {
+    let step = match spec.program().service {
         Some(_) => "put `x-lockstep: {backups: 0}` into its Compose file, and repeat the command".into(),
         None => format!("lockstep protect {name} --backups 0"),
     };
@@ -42,7 +44,7 @@ fn remedies_for_first_backup(name: &str, spec: &Spec) -> String {
 }
 
 /// Prints the remedies, unless this command has: it may check and await several VMs, each several times.
-pub fn warn_of_first_backup(name: &str, spec: &Spec, reasons: &PlacementErrors) {
+pub fn warn_of_first_backup(name: &str, spec: &VmSpec, reasons: &PlacementErrors) {
     static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let remedies = remedies_for_first_backup(name, spec);
     if PRINTED.lock().unwrap_or_else(PoisonError::into_inner).insert(remedies.clone()) {
@@ -124,7 +126,7 @@ pub fn unreachable(view: &View, name: &str) -> Option<String> {
 }
 
 /// What waits for the next boot.
-fn pending(spec: &Spec) -> Option<String> {
+fn pending(spec: &VmSpec) -> Option<String> {
     spec.next_boot.as_ref().map(|_| format!("its next boot changes the {}", spec.pending_changes().join(", ")))
 }
 

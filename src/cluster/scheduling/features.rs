@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
 use lockstep_hypervisor::settings::Table;
+use lockstep_spec::VmSpec;
 use lockstep_spec::options::Options;
 use lockstep_spec::program::Container;
-use lockstep_spec::{Guest, Spec};
 use lockstep_transport::features::{Feature, Features, Lack, check_release};
 
 use crate::records::Host;
@@ -41,8 +41,9 @@ pub fn label() -> (String, String) {
 }
 
 /// What an agent needs to boot this VM.
-pub fn needed_by(spec: &Spec) -> anyhow::Result<Vec<Feature>> {
-    let options = spec.guest.as_ref().map(Guest::parsed_options).transpose()?.unwrap_or_default();
+pub fn needed_by(spec: &VmSpec) -> anyhow::Result<Vec<Feature>> {
+    spec.undecoded.iter().try_for_each(|undecoded| Err(undecoded.error()))?;
+    let options = spec.guest.as_ref().map(|guest| Options::clone(&guest.options)).unwrap_or_default();
     Ok(options.used().into_iter().map(Feature::of_setting).collect())
 }
 
@@ -60,6 +61,8 @@ pub fn check_all(view: &View, needed: &[Feature]) -> Result<(), Lack> {
 
 #[cfg(test)]
 mod tests {
+    use lockstep_spec::Guest;
+
     use super::*;
 
     fn agent(version: &str) -> Host {
@@ -71,8 +74,11 @@ mod tests {
         for (option, named) in
             [("--address=dhcp", "--address"), ("--pod=a:mem-limit=300", "`mem_limit` in a shared VM")]
         {
-            let guest = Some(Guest { options: vec![option.into()], ..Guest::default() });
-            let needed = needed_by(&Spec { guest, ..Spec::default() }).unwrap();
+            let guest = Some(Guest {
+                options: lockstep_spec::options::Options::parse(&[option.into()]).unwrap().into(),
+                ..Guest::default()
+            });
+            let needed = needed_by(&VmSpec { guest, ..VmSpec::default() }).unwrap();
             let refusal = check(&agent("0.8.0"), &needed).unwrap_err().to_string();
             assert_eq!(refusal, format!("the agent of a is too old for {named}: upgrade it first"));
             check(&Host { labels: [label()].into(), ..agent("0.8.0") }, &needed).unwrap();

@@ -7,13 +7,13 @@ use std::fmt;
 use lockstep_machine::machine::Backend;
 use lockstep_machine::stock::{self, StockError};
 use lockstep_replication::cpus_match;
-use lockstep_spec::{Card, Guest, LinkKind, Spec};
+use lockstep_spec::card::{Card, Link};
+use lockstep_spec::{Guest, VmSpec};
 
-use super::features;
 pub use super::processors::{BACKEND_LABEL, shared_cpu};
 use super::processors::{Kind, NO_STOCK_KERNELS, backend, can_mix, instruction_sets};
 use super::times::Times;
-use super::{lan, sick_disk, slow_hosts};
+use super::{features, lan, sick_disk, slow_hosts};
 use crate::records::Host;
 use crate::records::placement::Why;
 use crate::state::{View, Vm};
@@ -104,7 +104,7 @@ pub struct Wanted<'a> {
     /// Its name.
     pub vm: &'a str,
     /// Its specification.
-    pub spec: &'a Spec,
+    pub spec: &'a VmSpec,
     /// The host of its other replica, if that is decided.
     pub other: Option<&'a str>,
 }
@@ -136,7 +136,7 @@ pub fn on_host<'a>(view: &'a View, host: &str) -> BTreeMap<&'a str, u64> {
 }
 
 /// The VMs that must not share a host with a VM: the ones that its specification names, and the ones that name it.
-pub fn avoided<'a>(view: &'a View, name: &str, spec: &'a Spec) -> BTreeSet<&'a str> {
+pub fn avoided<'a>(view: &'a View, name: &str, spec: &'a VmSpec) -> BTreeSet<&'a str> {
     let names_it = |(other, vm): (&'a String, &'a Vm)| {
         vm.spec.as_ref().filter(|theirs| theirs.is.avoid.contains(name)).map(|_| other.as_str())
     };
@@ -212,13 +212,8 @@ impl<'a> Fitting<'a> {
         }
         self.check_processor(wanted, agent)?;
         let running = self.times.needs(wanted.vm).and_then(|needs| needs.instruction_sets.as_ref());
-        if let Some(needed) = wanted
-            .spec
-            .guest
-            .as_ref()
-            .and_then(|guest| guest.cpu.as_ref())
-            .or(running.filter(|_| instruction_sets(agent).is_some()))
-            .and_then(|cpu| cpu.parse().ok())
+        let running = running.filter(|_| instruction_sets(agent).is_some()).and_then(|cpu| cpu.parse().ok());
+        if let Some(needed) = wanted.spec.guest.as_ref().and_then(|guest| guest.cpu).or(running)
             && !instruction_sets(agent).is_some_and(|offered| offered.covers(needed))
         {
             return Err(PlacementError::InstructionSets { needed: needed.to_string() });
@@ -242,7 +237,7 @@ impl<'a> Fitting<'a> {
             return Err(PlacementError::Label { key: key.clone(), value: value.clone() });
         }
         let link = wanted.spec.net.as_ref().map(Card::link);
-        if link == Some(LinkKind::Bridge) && !agent.bridge {
+        if link == Some(&Link::Bridge) && !agent.bridge {
             return Err(PlacementError::NoBridge);
         }
         if wanted.spec.routed_address().is_some() && agent.routes != Some(true) {
@@ -323,16 +318,20 @@ mod tests {
             view.hosts.insert(name.into(), HostView { record: Some(host), ..HostView::default() });
         }
         let choice = |memory_mib| {
-            let wanted = Wanted { vm: "vm", spec: &Spec { memory_mib, ..Spec::default() }, other: None };
+            let wanted = Wanted { vm: "vm", spec: &VmSpec { memory_mib, ..VmSpec::default() }, other: None };
             Fitting { view: &view, times: &Times::default() }.choose(&wanted, None).unwrap()
         };
         assert_eq!([100, 200].map(choice), ["sound", "sick"]);
     }
 
     /// A VM whose hosts must be equal.
-    fn stock() -> Spec {
-        let guest = Guest { root: Some("/k".into()), options: vec!["--kernel=/k".into()], ..Guest::default() };
-        Spec { guest: Some(guest), ..Spec::default() }
+    fn stock() -> VmSpec {
+        let guest = Guest {
+            root: Some("/k".into()),
+            options: lockstep_spec::options::Options::parse(&["--kernel=/k".into()]).unwrap().into(),
+            ..Guest::default()
+        };
+        VmSpec { guest: Some(guest), ..VmSpec::default() }
     }
 
     #[test]
@@ -345,7 +344,7 @@ mod tests {
             view.hosts.insert(name.into(), HostView { record: Some(host), ..HostView::default() });
         }
         let fits = |first, second, allow_other_cpu| {
-            let wanted = Wanted { vm: "vm", spec: &Spec { allow_other_cpu, ..stock() }, other: Some(first) };
+            let wanted = Wanted { vm: "vm", spec: &VmSpec { allow_other_cpu, ..stock() }, other: Some(first) };
             Fitting { view: &view, times: &Times::default() }.fits(&wanted, second).map_err(|why| why.to_string())
         };
         assert_eq!(
@@ -363,8 +362,12 @@ mod tests {
         let host = Host { capacity_mib: 1 << 20, labels, ..Host::default() };
         view.hosts.insert("a".into(), HostView { record: Some(host), ..HostView::default() });
         let fits = |option: &str| {
-            let guest = Guest { root: Some("/k".into()), options: vec![option.into()], ..Guest::default() };
-            let wanted = Wanted { vm: "vm", spec: &Spec { guest: Some(guest), ..Spec::default() }, other: None };
+            let guest = Guest {
+                root: Some("/k".into()),
+                options: lockstep_spec::options::Options::parse(&[option.into()]).unwrap().into(),
+                ..Guest::default()
+            };
+            let wanted = Wanted { vm: "vm", spec: &VmSpec { guest: Some(guest), ..VmSpec::default() }, other: None };
             Fitting { view: &view, times: &Times::default() }.fits(&wanted, "a")
         };
         assert_eq!(fits("--workdir=/"), Ok(()));
@@ -377,8 +380,12 @@ mod tests {
         let host = Host { capacity_mib: 199, ..Host::default() };
         view.hosts.insert("a".into(), HostView { record: Some(host), ..HostView::default() });
         let fits = |option: &str, backups| {
-            let guest = Guest { root: Some("/k".into()), options: vec![option.into()], ..Guest::default() };
-            let spec = Spec { guest: Some(guest), memory_mib: 100, backups, ..Spec::default() };
+            let guest = Guest {
+                root: Some("/k".into()),
+                options: lockstep_spec::options::Options::parse(&[option.into()]).unwrap().into(),
+                ..Guest::default()
+            };
+            let spec = VmSpec { guest: Some(guest), memory_mib: 100, backups, ..VmSpec::default() };
             Fitting { view: &view, times: &Times::default() }.fits(&Wanted { vm: "vm", spec: &spec, other: None }, "a")
         };
         assert_eq!([fits("--workdir=/", 1), fits("--kernel=/k", 0)], [Ok(()), Ok(())]);
@@ -389,14 +396,14 @@ mod tests {
     fn a_guest_gets_what_its_possible_hosts_share() {
         let host = |cpu: &str, sets: &str| Host { cpu: cpu.into(), instruction_sets: sets.into(), ..Host::default() };
         let first = host("A family 1 model 1 stepping 1", "x86-64-v3+aes+sha");
-        let shared = |other: Host, spec: Spec| {
+        let shared = |other: Host, spec: VmSpec| {
             let mut view = View::default();
             view.hosts.insert("other".into(), HostView { record: Some(other), ..HostView::default() });
             shared_cpu(&view, &spec, &first).map(|cpu| cpu.to_string())
         };
         let (same, older) = ("A family 1 model 1 stepping 2", "A family 1 model 0 stepping 1");
-        let any_model = || Spec { allow_other_cpu: true, ..stock() };
-        let labelled = Spec { require: [("rack".into(), "1".into())].into(), ..stock() };
+        let any_model = || VmSpec { allow_other_cpu: true, ..stock() };
+        let labelled = VmSpec { require: [("rack".into(), "1".into())].into(), ..stock() };
         assert_eq!(shared(host(same, "x86-64-v3+aes"), stock()).unwrap(), "x86-64-v3+aes");
         assert_eq!(shared(host(same, "x86-64"), labelled).unwrap(), "x86-64-v3+aes+sha");
         assert_eq!(shared(host(older, "x86-64-v2"), stock()).unwrap(), "x86-64-v3+aes+sha");

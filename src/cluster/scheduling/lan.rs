@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use lockstep_hypervisor::net::lan::{ALTERNATIVES, Interface};
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 use lockstep_spec::address::Address;
 
 use crate::records::Host;
@@ -33,7 +33,7 @@ impl LanLink {
     }
 
     /// `None`: the VM is on no LAN, or the agent has not looked yet.
-    fn of(agent: &Host, spec: &Spec) -> Option<Self> {
+    fn of(agent: &Host, spec: &VmSpec) -> Option<Self> {
         agent.labels.get(&label(&on_lan(spec)?)).map(|value| LanLink::decode(value))
     }
 
@@ -57,7 +57,7 @@ impl LanLink {
     }
 }
 
-fn on_lan(spec: &Spec) -> Option<Address> {
+fn on_lan(spec: &VmSpec) -> Option<Address> {
     spec.address().filter(|address| !address.is_routed)
 }
 
@@ -74,12 +74,12 @@ pub fn wanted<'a>(vms: impl Iterator<Item = &'a Vm>) -> BTreeMap<String, Address
 }
 
 /// Whether a host has a link to the VM's LAN, if that is known.
-pub fn has_link(agent: &Host, spec: &Spec) -> Option<bool> {
+pub fn has_link(agent: &Host, spec: &VmSpec) -> Option<bool> {
     LanLink::of(agent, spec).map(|link| !matches!(link, LanLink::Missing(_)))
 }
 
 /// Fails unless this host is on the VM's LAN, together with the `other` host of its pair.
-pub fn check(agent: &Host, other: Option<&Host>, spec: &Spec) -> Result<(), String> {
+pub fn check(agent: &Host, other: Option<&Host>, spec: &VmSpec) -> Result<(), String> {
     let own = match LanLink::of(agent, spec) {
         Some(LanLink::Subnet(address, prefix)) => (address, prefix),
         Some(LanLink::Missing(why)) => return Err(why),
@@ -98,7 +98,7 @@ pub fn check(agent: &Host, other: Option<&Host>, spec: &Spec) -> Result<(), Stri
 }
 
 /// Why the hosts that run now could never boot this VM with its address.
-pub fn obstacle(view: &View, spec: &Spec) -> Option<String> {
+pub fn obstacle(view: &View, spec: &VmSpec) -> Option<String> {
     on_lan(spec)?;
     let agents = Vec::from_iter(view.hosts.values().filter_map(|host| host.record.as_ref()));
     let partners = |first| agents.iter().filter(|agent| check(agent, Some(first), spec).is_ok()).count();
@@ -130,8 +130,11 @@ mod tests {
 
     #[test]
     fn a_pair_needs_a_link_and_no_two_subnets() {
-        let guest = Some(Guest { options: vec!["--address=dhcp".into()], ..Guest::default() });
-        let spec = Spec { guest, ..Spec::default() };
+        let guest = Some(Guest {
+            options: lockstep_spec::options::Options::parse(&["--address=dhcp".into()]).unwrap().into(),
+            ..Guest::default()
+        });
+        let spec = VmSpec { guest, ..VmSpec::default() };
         let host = |value: &str| Host {
             name: "b".into(),
             labels: [("lan-dhcp".into(), value.into())].into(),

@@ -3,7 +3,7 @@
 use lockstep_machine::machine::Backend;
 use lockstep_machine::machine::cpu::Cpu;
 use lockstep_replication::{ReleaseOn, cpus_match};
-use lockstep_spec::{Guest, Spec};
+use lockstep_spec::{Guest, VmSpec};
 
 use crate::records::Host;
 use crate::state::View;
@@ -49,25 +49,25 @@ pub(super) fn instruction_sets(agent: &Host) -> Option<Cpu> {
 }
 
 /// Whether any two hosts can be the VM's pair, however their processors differ.
-pub(super) fn can_mix(spec: &Spec) -> bool {
+pub(super) fn can_mix(spec: &VmSpec) -> bool {
     !spec.guest.as_ref().is_some_and(Guest::is_stock)
         && spec.log.as_ref().is_none_or(|log| log.release_on != ReleaseOn::Quorum)
 }
 
 /// The agents that have the labels for a VM.
-fn labelled<'a>(view: &'a View, spec: &'a Spec) -> impl Iterator<Item = &'a Host> {
+fn labelled<'a>(view: &'a View, spec: &'a VmSpec) -> impl Iterator<Item = &'a Host> {
     let agents = view.hosts.values().filter_map(|host| host.record.as_ref());
     agents.filter(|agent| spec.require.iter().all(|(key, value)| agent.labels.get(key) == Some(value)))
 }
 
 /// Whether `other` could get a guest of any revision that boots on `first`.
-fn is_related(spec: &Spec, first: &Host, other: &Host) -> bool {
+fn is_related(spec: &VmSpec, first: &Host, other: &Host) -> bool {
     // A VM with a log can be restored on any model, and then needs no peer of its first one.
     cpus_match(&first.cpu, &other.cpu, spec.allow_other_cpu || spec.log.is_some())
 }
 
 /// What all hosts share on which a VM that boots on `first` may run later. `None`: one of them does not say.
-pub fn shared_cpu(view: &View, spec: &Spec, first: &Host) -> Option<Cpu> {
+pub fn shared_cpu(view: &View, spec: &VmSpec, first: &Host) -> Option<Cpu> {
     let level = |agent| instruction_sets(agent).map(|cpu| cpu.level);
     // An image may need the level that equal hosts can give it.
     let keeps_level =
@@ -83,7 +83,7 @@ fn chosen_backup<'a>(view: &'a View, vm: &str) -> Option<&'a Host> {
 }
 
 /// [`shared_cpu`], but never more than the chosen backup has.
-pub fn boot_cpu(view: &View, vm: &str, spec: &Spec, first: &Host) -> Option<Cpu> {
+pub fn boot_cpu(view: &View, vm: &str, spec: &VmSpec, first: &Host) -> Option<Cpu> {
     Some(
         shared_cpu(view, spec, first)?
             .shared_with(chosen_backup(view, vm).and_then(instruction_sets).unwrap_or(Cpu::HIGHEST)),
@@ -91,14 +91,14 @@ pub fn boot_cpu(view: &View, vm: &str, spec: &Spec, first: &Host) -> Option<Cpu>
 }
 
 /// Whether the backup that was chosen for a VM can follow `first` only with `--any-cpu`.
-pub fn needs_any_cpu(view: &View, vm: &str, spec: &Spec, first: &Host) -> bool {
+pub fn needs_any_cpu(view: &View, vm: &str, spec: &VmSpec, first: &Host) -> bool {
     let is_trusted =
         |it: &Host| Kind::of(first).matches(it) || spec.allow_other_cpu && cpus_match(&first.cpu, &it.cpu, true);
     chosen_backup(view, vm).is_some_and(|backup| can_mix(spec) && !is_trusted(backup))
 }
 
 /// Whether a VM's possible hosts differ from this one.
-pub fn are_mixed(view: &View, spec: &Spec, host: &Host) -> bool {
+pub fn are_mixed(view: &View, spec: &VmSpec, host: &Host) -> bool {
     !labelled(view, spec).all(|agent| Kind::of(host).matches(agent))
 }
 
@@ -106,7 +106,7 @@ pub fn are_mixed(view: &View, spec: &Spec, host: &Host) -> bool {
 mod tests {
     use lockstep_arbiter::Claim;
     use lockstep_hypervisor::status::PairStatus;
-    use lockstep_spec::Log;
+    use lockstep_spec::protection::MachineLog;
 
     use super::*;
     use crate::scheduling::filter::{Fitting, Wanted};
@@ -125,24 +125,24 @@ mod tests {
         view
     }
 
-    fn choose(view: &View, spec: &Spec, other: Option<&str>) -> Option<String> {
+    fn choose(view: &View, spec: &VmSpec, other: Option<&str>) -> Option<String> {
         Fitting { view, times: &Times::default() }.choose(&Wanted { vm: "vm", spec, other }, None).ok()
     }
 
-    fn logged(release_on: ReleaseOn) -> Spec {
-        Spec { log: Some(Log { quorum: "2/3".into(), release_on }), ..Spec::default() }
+    fn logged(release_on: ReleaseOn) -> VmSpec {
+        VmSpec { log: Some(MachineLog { quorum: "2/3".parse().unwrap(), release_on }), ..VmSpec::default() }
     }
 
     #[test]
     fn equal_hosts_come_first_and_others_will_do() {
-        let (view, spec) = (cluster(&["a1", "a2", "b"]), Spec::default());
+        let (view, spec) = (cluster(&["a1", "a2", "b"]), VmSpec::default());
         assert_eq!([None, Some("a2"), Some("b")].map(|other| choose(&view, &spec, other).unwrap()), ["a2", "a1", "a2"]);
         assert_eq!(choose(&view, &logged(ReleaseOn::Quorum), Some("b")), None);
     }
 
     #[test]
     fn a_running_guest_gets_only_hosts_that_can_follow_it() {
-        let (view, spec) = (cluster(&["a", "a2", "b"]), Spec::default());
+        let (view, spec) = (cluster(&["a", "a2", "b"]), VmSpec::default());
         for (any_cpu, cpu, expected) in
             [(false, "x86-64", Some("a2")), (true, "x86-64", Some("b")), (true, "x86-64-v3", Some("a2"))]
         {
@@ -160,13 +160,13 @@ mod tests {
         view.vms
             .insert("vm".into(), Vm { register: Some(claim), placement: Some(Default::default()), ..Vm::default() });
         assert_eq!(choose(&view, &logged(ReleaseOn::Both), None).unwrap(), "b");
-        assert_eq!(choose(&view, &Spec::default(), None).unwrap(), "a2");
+        assert_eq!(choose(&view, &VmSpec::default(), None).unwrap(), "a2");
     }
 
     #[test]
     fn a_guest_boots_on_what_its_possible_hosts_can_run() {
         for (names, expected) in [(&["a", "b"][..], "x86-64-v2"), (&["a", "a2", "b"], "x86-64-v3+aes")] {
-            let (view, spec) = (cluster(names), Spec::default());
+            let (view, spec) = (cluster(names), VmSpec::default());
             let first = view.hosts["a"].record.as_ref().unwrap();
             let cpu = shared_cpu(&view, &spec, first).unwrap().to_string();
             assert_eq!(cpu, expected, "{names:?}");

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 
 use super::filter::{Fitting, Wanted, on_host};
 use super::sick_disk::Sickness;
@@ -31,7 +31,7 @@ pub(super) struct Displaced {
 }
 
 /// The settings with which a VM is to run again, if it has no host for that. A new VM takes nothing from the others.
-fn awaited_spec(vm: &Vm) -> Option<Spec> {
+fn awaited_spec(vm: &Vm) -> Option<VmSpec> {
     let (spec, placement) = (&vm.spec.as_ref()?.is, &vm.placement.as_ref()?.is);
     let held = Some(vm.last_winner().filter(|_| vm.runner().is_none())?.generation);
     match (&placement.ended, &placement.primary) {

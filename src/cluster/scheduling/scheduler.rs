@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
 use lockstep_hypervisor::status::Role;
 use lockstep_replication::ReleaseOn;
 use lockstep_replication::phase::Phase;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 
 use super::filter::{Fitting, Wanted};
 use super::room::Room;
@@ -66,7 +66,7 @@ pub struct Place {
     /// The hosts that were not in the old placement.
     pub added: Vec<String>,
     /// The specification that is written with it, if the settings for the next boot take effect. Then no host is added.
-    pub spec: Option<Spec>,
+    pub spec: Option<VmSpec>,
 }
 
 /// The host whose agent is responsible for a VM.
@@ -120,7 +120,7 @@ struct Case<'a> {
     room: &'a Room,
     name: &'a str,
     vm: &'a Vm,
-    spec: &'a Spec,
+    spec: &'a VmSpec,
     spec_version: i32,
     before: Placement,
     next: Placement,

@@ -55,7 +55,7 @@ pub(super) fn remedy(primary: &Host, backup: &Host) -> Option<Remedy> {
 mod tests {
     use lockstep_hypervisor::status::Role;
     use lockstep_replication::phase::Phase;
-    use lockstep_spec::Spec;
+    use lockstep_spec::VmSpec;
     use lockstep_store::catalogue::NodeRecord;
     use lockstep_store::chain::slowness::{Opinion, Symptom};
 
@@ -94,7 +94,7 @@ mod tests {
         let (primary, backup) = (Some("1".into()), Some("2".into()));
         let placement =
             Versioned { is: Placement { primary, backup, protected: true, ..Placement::default() }, version: 0 };
-        let spec = Some(Versioned { is: Spec { backups: 1, ..Spec::default() }, version: 0 });
+        let spec = Some(Versioned { is: VmSpec { backups: 1, ..VmSpec::default() }, version: 0 });
         view.vms.insert("vm".into(), Vm { spec, placement: Some(placement), sides: sides.into(), ..Vm::default() });
         match &decide(&view, "1", &Times::default())[..] {
             [] => "stays".into(),

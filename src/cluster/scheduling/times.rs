@@ -3,8 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use lockstep_hypervisor::status::PairStatus;
-use lockstep_hypervisor::status::Role;
+use lockstep_hypervisor::status::{PairStatus, Role};
 use lockstep_machine::stock::MAX_FILE_BYTES;
 use lockstep_replication::phase::Phase;
 
@@ -402,7 +401,7 @@ fn kept<K: Ord>(before: &BTreeMap<K, u64>, now: Vec<K>, now_ns: u64) -> BTreeMap
 #[cfg(test)]
 mod tests {
     use lockstep_image::roots::RootId;
-    use lockstep_spec::{Guest, Image, Spec};
+    use lockstep_spec::{Guest, Image, VmSpec};
 
     use super::*;
     use crate::state::Versioned;
@@ -426,8 +425,12 @@ mod tests {
             [("--kernel=/vmlinuz", 500, false), ("--container", 500, true), ("--container", 1000, false)]
         {
             let image = Some(Image { id: RootId { bytes: mib << 20, digest: 0 }, origin: None, is_file: false });
-            let guest = Some(Guest { image, options: vec![option.into()], ..Guest::default() });
-            let spec = Some(Versioned { is: Spec { guest, ..Spec::default() }, version: 0 });
+            let guest = Some(Guest {
+                image,
+                options: lockstep_spec::options::Options::parse(&[option.into()]).unwrap().into(),
+                ..Guest::default()
+            });
+            let spec = Some(Versioned { is: VmSpec { guest, ..VmSpec::default() }, version: 0 });
             let (mut view, mut times) = (View::default(), Times::default());
             view.vms.insert("vm".into(), Vm { spec, placement: Some(Versioned::default()), ..Vm::default() });
             let late = [0, 10, 20].map(|seconds| {

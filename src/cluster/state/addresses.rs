@@ -42,7 +42,7 @@ fn open_ports(Options { program, vm, .. }: &Options) -> String {
 
 /// Tells the user the address of a VM that runs, and what is open there.
 pub async fn announce(name: &str, vm: &Vm) -> std::io::Result<()> {
-    let options = vm.runner().and(vm.spec.as_ref()).and_then(|spec| spec.is.guest.as_ref()?.parsed_options().ok());
+    let options = vm.runner().and(vm.spec.as_ref()).and_then(|spec| Some(&spec.is.guest.as_ref()?.options));
     let Some(options) = options else { return Ok(()) };
     let Some(address) = &options.vm.address else { return Ok(()) };
     let lease = async {

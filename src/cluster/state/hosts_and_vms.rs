@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Context, bail};
 use lockstep_arbiter::Claim;
 use lockstep_arbiter::register::from_text;
 use lockstep_arbiter::removed::RemovedVms;
 use lockstep_arbiter::zookeeper::{Session, Sessions};
 use lockstep_hypervisor::status::{Role, VolumeStatus};
 use lockstep_replication::phase::Phase;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 use lockstep_spec::document::Document;
+use lockstep_spec::program::Program;
 use serde::Serialize;
 
 use super::error::ClusterError;
@@ -33,6 +35,8 @@ pub struct View {
     pub orphans: Vec<Replica>,
     /// Nodes that hold no record that this program understands, with the reason.
     pub unreadable: Vec<(String, String)>,
+    /// The VMs whose specifications are among those, with the reason. They are not VMs that run by hand.
+    pub unreadable_specs: BTreeMap<String, Versioned<String>>,
 }
 
 /// A host.
@@ -65,7 +69,7 @@ pub struct Vm {
     /// The register's value; `None` if there is none or it cannot be read.
     pub register: Option<Claim>,
     /// What the VM's owner wants; `None` if an operator runs the VM by hand.
-    pub spec: Option<Versioned<Spec>>,
+    pub spec: Option<Versioned<VmSpec>>,
     /// The hosts of its replicas, as the agents have agreed.
     pub placement: Option<Versioned<Placement>>,
     /// Its replicas. The one that runs the VM is first.
@@ -101,6 +105,16 @@ impl std::fmt::Display for Condition {
 }
 
 impl Vm {
+    /// The program of its guest. Without a specification, it has no settings.
+    pub fn program(&self) -> &Program {
+        self.spec.as_ref().map_or(Program::none(), |spec| spec.is.program())
+    }
+
+    /// The same from the next boot on.
+    pub fn next_program(&self) -> &Program {
+        self.spec.as_ref().map_or(Program::none(), |spec| spec.is.next_program())
+    }
+
     /// Whether the agents have recorded the end of its guest.
     pub fn has_ended(&self) -> bool {
         self.placement.as_ref().is_some_and(|placement| placement.is.ended.is_some())
@@ -205,6 +219,31 @@ impl View {
         self.hosts.values().filter_map(|host| host.record.as_ref())
     }
 
+    /// Fails if a specification cannot be read, or if one that `matters` has a setting of a later release. Whatever
+    /// chooses VMs by their specifications would skip such a VM.
+    pub fn check_specs(&self, matters: impl Fn(&str, &Vm) -> bool) -> anyhow::Result<()> {
+        let chosen = self.vms.iter().filter(|(name, vm)| matters(name, vm)).map(|(name, _)| name);
+        self.unreadable_specs.keys().chain(chosen).try_for_each(|name| self.check_spec(name))
+    }
+
+    /// The same for the VMs that may belong to a Compose project.
+    pub fn check_project(&self, project: &str) -> anyhow::Result<()> {
+        self.check_specs(|_, vm| vm.next_program().service.as_ref().is_some_and(|service| service.project == project))
+    }
+
+    /// The same for one VM.
+    pub fn check_spec(&self, name: &str) -> anyhow::Result<()> {
+        if let Some(Versioned { is: why, .. }) = self.unreadable_specs.get(name) {
+            bail!(
+                "the record of the VM `{name}` cannot be read: {why}. Use the release that has written it, or give \
+                 up the VM and keep its volumes: lockstep rm --force {name}"
+            );
+        }
+        let mut spec = self.vms.get(name).into_iter().flat_map(|vm| &vm.spec);
+        spec.try_for_each(|spec| spec.is.check_decoded())
+            .with_context(|| format!("the VM `{name}` needs a later release"))
+    }
+
     /// Reads the view in the state that this session's server knows.
     pub async fn read(sessions: &Sessions, session: &Session) -> Result<View, ClusterError> {
         Ok(View::of(&Tree::read(sessions, session).await?, &Paths::below(sessions.root())))
@@ -234,7 +273,15 @@ impl View {
                     Err(flaw) => view.unreadable.push((path, flaw.to_string())),
                 }
             }
-            vm.spec = view.versioned(tree, paths.spec(&name));
+            let path = paths.spec(&name);
+            match tree.get(&path).map(|held| (held.spec(), held.version)) {
+                Some((Ok(spec), version)) => vm.spec = Some(Versioned { is: spec.clone(), version }),
+                Some((Err(why), version)) => {
+                    view.unreadable.push((path, why.clone()));
+                    view.unreadable_specs.insert(name.clone(), Versioned { is: why.clone(), version });
+                }
+                None => {}
+            }
             vm.placement = view.versioned(tree, paths.placement(&name));
             let sides = paths.sides(&name);
             let read =

@@ -1,24 +1,40 @@
 //! Reads the nodes that describe a cluster from an ensemble's tree.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 
 use lockstep_arbiter::zookeeper::{Session, Sessions};
+use lockstep_spec::VmSpec;
+use lockstep_spec::document::Document;
 use zookeeper_client as zk;
 
 use super::error::ClusterError;
 use crate::records::paths::{Paths, vm_of};
 
 /// A node.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct Node {
     /// What it holds.
     pub data: Vec<u8>,
     /// How often the data was changed.
     pub version: i32,
+    spec: OnceLock<Box<Result<VmSpec, String>>>,
+}
+
+impl Node {
+    /// A node with this content.
+    pub fn new(data: Vec<u8>, version: i32) -> Self {
+        Node { data, version, spec: OnceLock::new() }
+    }
+
+    /// Its content as a specification. That is decoded once, however many views are built from the tree.
+    pub(super) fn spec(&self) -> &Result<VmSpec, String> {
+        self.spec.get_or_init(|| Box::new(VmSpec::from_bytes(&self.data).map_err(|error| error.to_string())))
+    }
 }
 
 /// Nodes, by path.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct Tree {
     nodes: BTreeMap<String, Node>,
 }
@@ -123,7 +139,7 @@ impl<'a> Reader<'a> {
         let (asked, location) = (self.session.client.get_data(&path), self.location);
         async move {
             match asked.await {
-                Ok((data, stat)) => Ok((path, Some(Node { data, version: stat.version }))),
+                Ok((data, stat)) => Ok((path, Some(Node::new(data, stat.version)))),
                 Err(zk::Error::NoNode) => Ok((path, None)),
                 // An arbiter shows the other users of its host only the status.
                 Err(zk::Error::NoAuth) if path.ends_with("/spec") => Ok((path, None)),

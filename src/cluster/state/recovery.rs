@@ -8,7 +8,7 @@ use std::fmt;
 
 use lockstep_arbiter::Claim;
 use lockstep_arbiter::register::to_text;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 use lockstep_spec::document::Document;
 use lockstep_store::catalogue::{Catalogue, VolumeRecord};
 use lockstep_store::chain::config::{Config, Member, NodeId};
@@ -149,7 +149,7 @@ pub fn recover_vms(
         let outcome = outcome_of(vm, volumes);
         if let Some(spec) = &vm.spec {
             // One node cannot be a log's quorum, and the preferred hosts may be gone.
-            let spec = Spec { log: None, primary: None, backup: None, ..spec.is.at_next_boot() };
+            let spec = VmSpec { log: None, primary: None, backup: None, ..spec.is.at_next_boot() };
             write(paths.spec(name), spec.to_bytes());
             let before = vm.placement.as_ref().map(|placement| placement.is.clone()).unwrap_or_default();
             let new = Placement { number: before.number + 1, ..Placement::default() };
@@ -230,7 +230,7 @@ mod tests {
     #[test]
     fn a_vm_boots_unless_it_was_stopped_or_lacks_a_volume() {
         let vm = |disk: &str, ended: Option<&str>| {
-            let spec = Spec { guest: Some(Guest::default()), disk: Some(disk.into()), ..Spec::default() };
+            let spec = VmSpec { guest: Some(Guest::default()), disk: Some(disk.parse().unwrap()), ..VmSpec::default() };
             let placement = Placement { ended: ended.map(Into::into), primary: Some("b".into()), ..Default::default() };
             let (spec, placement) = (Versioned { is: spec, version: 0 }, Versioned { is: placement, version: 0 });
             Vm { spec: Some(spec), placement: Some(placement), ..Vm::default() }
@@ -243,7 +243,7 @@ mod tests {
         let volumes = [("whole".into(), VolumeOutcome::Served), ("part".into(), VolumeOutcome::Incomplete)].into();
         let (view, paths, mut tree) = (View { vms: vms.into(), ..View::default() }, Paths::below(""), Tree::default());
         view.vms.keys().for_each(|name| tree.put((paths.vm(name), Some(Node::default()))));
-        let write = |path, data| tree.put((path, Some(Node { data, version: 0 })));
+        let write = |path, data| tree.put((path, Some(Node::new(data, 0))));
         let outcomes: Vec<_> = recover_vms(&view, &paths, "a", &volumes, write).into_values().collect();
         assert_eq!(outcomes, [VmOutcome::Lacks("part".into()), VmOutcome::Boots, VmOutcome::Ended]);
         for (name, vm) in View::of(&tree, &paths).vms {

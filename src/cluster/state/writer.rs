@@ -13,7 +13,7 @@ use lockstep_arbiter::ensemble::{ELECTION, PATIENCE, Server};
 use lockstep_arbiter::register::{from_text, to_text};
 use lockstep_arbiter::removed::RemovedVms;
 use lockstep_arbiter::zookeeper::{Session, Sessions};
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 use lockstep_spec::document::{Document, RecordError};
 use tokio::time::{Instant, timeout};
 use zookeeper_client as zk;
@@ -195,7 +195,7 @@ impl Writer {
     pub async fn specify(
         &self,
         vm: &str,
-        spec: (&Spec, Option<i32>),
+        spec: (&VmSpec, Option<i32>),
         placement: Option<(&Placement, Option<i32>)>,
     ) -> Result<Written, ClusterError> {
         self.write_nodes(vm, self.spec_nodes(vm, spec, placement)).await
@@ -207,7 +207,7 @@ impl Writer {
         &self,
         view: &View,
         vm: &str,
-        spec: (&Spec, Option<i32>),
+        spec: (&VmSpec, Option<i32>),
         placement: Option<(&Placement, Option<i32>)>,
         networks: Option<(Vec<u8>, Option<i32>)>,
     ) -> Result<Written, ClusterError> {
@@ -225,7 +225,7 @@ impl Writer {
     fn spec_nodes(
         &self,
         vm: &str,
-        (spec, instead_of): (&Spec, Option<i32>),
+        (spec, instead_of): (&VmSpec, Option<i32>),
         placement: Option<(&Placement, Option<i32>)>,
     ) -> Vec<NodeWrite> {
         let mut nodes = vec![(self.paths.spec(vm), spec.to_bytes(), instead_of)];
@@ -320,8 +320,9 @@ impl Writer {
         self.ask(&path, async |session| {
             let client = &session.client;
             let mut transaction = client.new_multi_writer();
-            if let Some(spec) = &vm.spec {
-                transaction.add_delete(&path, Some(spec.version))?;
+            let unreadable = view.unreadable_specs.get(name).map(|spec| spec.version);
+            if let Some(version) = vm.spec.as_ref().map(|spec| spec.version).or(unreadable) {
+                transaction.add_delete(&path, Some(version))?;
             }
             if let Some(placement) = &vm.placement {
                 transaction.add_delete(&self.paths.placement(name), Some(placement.version))?;

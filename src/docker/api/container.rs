@@ -108,7 +108,7 @@ impl Observation {
             return Some(self.next(row, |_| (state, None, code)));
         }
         let (runner, spec) = (vm.runner()?, &vm.spec.as_ref()?.is);
-        let is_pod = !spec.guest.as_ref()?.program().ok()?.containers.is_empty();
+        let is_pod = !spec.guest.as_ref()?.program().containers.is_empty();
         let records_suffice = !is_pod && !row.services.iter().any(|it| it.has_health_check);
         let by_records = || records_suffice.then(|| self.next(row, |_| (State::Running(None), None, None)));
         if records_suffice && self.answered_in == Some(vm.generation()) && spec.address().is_none() {

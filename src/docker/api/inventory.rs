@@ -55,10 +55,9 @@ struct Visible<'a> {
 impl Visible<'_> {
     fn containers(&self, own: &str, observed: &Observation) -> Vec<Container> {
         let spec = self.vm.spec.as_ref().map(|spec| &spec.is);
-        let whole = spec.and_then(|spec| spec.guest.as_ref()?.program().ok()).unwrap_or_default();
+        let whole = self.vm.program();
         let container = |listing: &Listing| {
-            let program =
-                whole.containers.iter().find(|it| it.name == listing.service).map_or(&whole, |it| &it.program);
+            let program = whole.containers.iter().find(|it| it.name == listing.service).map_or(whole, |it| &it.program);
             let (state, run) = observed.services.get(&listing.service).copied().unwrap_or_default();
             // In host mode or with macvlan, a proxy reaches it without a common network.
             let is_on_lan = program.opens_all_ports && !self.is_neighbour;
@@ -69,7 +68,7 @@ impl Visible<'_> {
                 address: if is_on_lan { observed.lan_address } else { Some(self.address) },
                 hostname: program.hostname.clone(),
                 is_own: self.name == own,
-                published: spec.iter().flat_map(|spec| spec.ports()).collect(),
+                published: spec.iter().flat_map(|spec| spec.publish.clone()).collect(),
                 state,
                 run,
             }
@@ -82,8 +81,7 @@ impl Visible<'_> {
 fn visible<'a>(own: &str, view: &'a View, rows: &BTreeMap<String, Row>) -> Vec<Visible<'a>> {
     let current = view.vms.iter().filter_map(|(name, vm)| {
         let spec = &vm.spec.as_ref()?.is;
-        let (mut row, place) =
-            (rows.get(name).filter(|row| row.id == spec.id)?.clone(), spec.net.as_ref()?.membership()?);
+        let (mut row, place) = (rows.get(name).filter(|row| row.id == spec.id)?.clone(), spec.membership()?.clone());
         // Others come only with its next boot.
         row.services.iter_mut().for_each(|it| it.networks.retain(|network| place.networks.contains_key(network)));
         Some(Visible { name, vm, address: place.address, is_neighbour: false, row })

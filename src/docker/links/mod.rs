@@ -29,7 +29,6 @@ pub use self::keeper::keep;
 #[cfg(feature = "full")]
 pub const ENGINE_SOCKET: &str = "/run/docker.sock";
 /// Marks a stand-in, with its name.
-#[cfg(feature = "full")]
 pub const STAND_IN_LABEL: &str = "lockstep.stand-in";
 /// The label with which Docker Compose names a container's project.
 pub const PROJECT_LABEL: &str = "com.docker.compose.project";

@@ -138,6 +138,7 @@ pub async fn forget_host(sessions: &Arc<Sessions>, view: &View, host: &str) -> a
 }
 
 /// Waits until the stand-ins on this host are as the records have them: all that are `meant`, by their names.
+#[cfg(feature = "full")]
 pub async fn await_stand_ins(
     sessions: &Arc<Sessions>,
     host: &str,

@@ -42,18 +42,17 @@ pub fn wanted(
     let mut all = BTreeMap::new();
     for (name, state) in &view.vms {
         let Some(spec) = state.spec.as_ref().map(|spec| &spec.is) else { continue };
-        let membership = spec.net.as_ref().and_then(|card| card.membership());
+        let membership = spec.membership().cloned();
         let mut membership = membership.unwrap_or_else(|| Membership::new(name, Networks::new()));
         membership.networks.retain(|network, _| networks.contains(network));
         let is_held = rows.get(name).is_some_and(|row| row.services.iter().any(|it| projects.contains(&it.project)));
         if membership.networks.is_empty() && !is_held {
             continue;
         }
-        let label = || spec.guest.as_ref()?.program().ok()?.service;
         let mut listings = match rows.get(name).filter(|row| row.id == spec.id) {
             Some(row) => row.services.clone(),
             // `up` is about to list its services.
-            None if label().is_some_and(|label| label.contains('/')) => continue,
+            None if spec.program().own_service().is_some() => continue,
             None => {
                 let networks = membership.networks.keys().cloned().collect();
                 vec![Listing { name: name.clone(), networks, ..Listing::default() }]
@@ -276,14 +275,15 @@ impl StandIns {
 #[cfg(test)]
 mod tests {
     use lockstep_cluster::state::{Versioned, Vm};
-    use lockstep_spec::{Card, Spec};
+    use lockstep_spec::VmSpec;
+    use lockstep_spec::card::Card;
 
     use super::*;
 
     fn wanted_for(services: Vec<Listing>) -> BTreeMap<String, Wanted> {
         let aliases = BTreeSet::from(["app", "db", "sql"].map(String::from));
         let membership = Membership::new("shop-app", [("front".into(), aliases), ("back".into(), [].into())].into());
-        let spec = Spec { net: Some(Card::member(&membership)), ..Spec::default() };
+        let spec = VmSpec { net: Some(Card::member(membership)), ..VmSpec::default() };
         let vm = Vm { spec: Some(Versioned { is: spec, version: 0 }), ..Vm::default() };
         let view = View { vms: [("shop-app".into(), vm)].into(), ..View::default() };
         wanted(

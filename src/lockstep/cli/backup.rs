@@ -12,7 +12,8 @@ use lockstep_hypervisor::host::pair::Start;
 use lockstep_machine::machine::{cpuid, root_image, vcpu};
 use lockstep_replication::Settings;
 use lockstep_spec::address::Address;
-use lockstep_spec::launch::{Card, Disk};
+use lockstep_spec::card::Card;
+use lockstep_spec::disk::Disk;
 
 use super::args::handed::HandedArgs;
 use super::args::keep::KeepArgs;

@@ -7,7 +7,6 @@ use lockstep_admin::lookup::Access;
 use lockstep_cluster::state::Vm;
 use lockstep_hypervisor::process::runtime;
 use lockstep_operations::orders::Managed;
-use lockstep_operations::volumes::owners;
 
 use super::args::hosts::LookupArgs;
 
@@ -43,7 +42,7 @@ pub fn run(args: ForgetArgs) -> anyhow::Result<ExitCode> {
         let rest = if runs { "; its processes keep running, without management" } else { "" };
         super::print(&format!("{}: forgotten{rest}\n", args.vm))?;
         if let Some(spec) = spec.map(|spec| spec.is).filter(|_| !runs) {
-            for volume in owners::volumes(&spec) {
+            for volume in spec.volumes() {
                 note!("its volume stays, until: lockstep volume delete {volume}");
             }
             if spec.log.is_some() {

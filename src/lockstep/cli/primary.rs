@@ -14,8 +14,9 @@ use lockstep_machine::machine::{Revision, cpuid};
 use lockstep_operations::volumes;
 use lockstep_replication::{Method, ReleaseOn, Settings};
 use lockstep_spec::boot::Unkept;
-use lockstep_spec::launch::{BootedBy, Disk, Launch, MachineLog, Protection};
-use lockstep_spec::protection::Quorum;
+use lockstep_spec::disk::Disk;
+use lockstep_spec::launch::{BootedBy, Launch, Protection};
+use lockstep_spec::protection::{MachineLog, Quorum};
 
 use super::args::handed::HandedArgs;
 use super::args::keep::KeepArgs;

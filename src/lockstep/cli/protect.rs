@@ -19,9 +19,10 @@ use lockstep_machine::machine::cpu::Cpu;
 use lockstep_operations::orders::{Managed, Until};
 use lockstep_operations::protect::{Change, Mode, Request};
 use lockstep_replication::Method;
-use lockstep_spec::launch::{Amendment, Card, Guest, Network, Root, Unset};
+use lockstep_spec::card::Card;
+use lockstep_spec::launch::{Amendment, GuestKind, Network, Root, Unset};
 use lockstep_spec::protection::LogChoice;
-use lockstep_spec::{RestartPolicy, Spec};
+use lockstep_spec::{RestartPolicy, VmSpec};
 
 use super::agent::label;
 use super::args::keep::KeepLimitArgs;
@@ -259,24 +260,24 @@ impl ProtectArgs {
     }
 
     /// The guest that IMAGE, `--root`, `--add`, `--kernel` or `--guest` names.
-    fn guest(&self, is_stock: bool) -> anyhow::Result<Option<Guest>> {
+    fn guest(&self, is_stock: bool) -> anyhow::Result<Option<GuestKind>> {
         let ProgramArgs { root, add, .. } = &self.program;
         ensure!(root.is_none() || !is_stock, "--root and --kernel exclude each other");
         ensure!(root.is_none() || self.guest.is_none(), "--root and --guest exclude each other");
         let root = root.clone().map(Root::File).or(self.image.name()?.map(|name| Root::Container(name.to_string())));
         if let Some(root) = root.or_else(|| (!add.is_empty()).then(|| Root::ThisHost(add.clone()))) {
-            return Ok(Some(Guest::Linux { root, kernel: None }));
+            return Ok(Some(GuestKind::Linux { root, kernel: None }));
         }
-        let Some(name) = &self.guest else { return Ok(is_stock.then_some(Guest::Stock { root: None })) };
+        let Some(name) = &self.guest else { return Ok(is_stock.then_some(GuestKind::Stock { root: None })) };
         lockstep_guests::check_not_removed(name, &self.arguments)?;
         if lockstep_guests::find(name).is_some() {
-            return Ok(Some(Guest::Application(name.clone())));
+            return Ok(Some(GuestKind::Application(name.clone())));
         }
         ensure!(
             name.contains('/'),
             "there is no guest application `{name}`: see `lockstep run --guest list`, or give the path of an ELF image"
         );
-        Ok(Some(Guest::Elf(name.into())))
+        Ok(Some(GuestKind::Elf(name.into())))
     }
 }
 
@@ -294,14 +295,14 @@ impl Amending<'_> {
 }
 
 impl Change for Amending<'_> {
-    fn apply(&self, spec: &mut Spec) -> anyhow::Result<()> {
+    fn apply(&self, spec: &mut VmSpec) -> anyhow::Result<()> {
         let launch = self.amendment.apply(&self.args.vm, spec)?;
         #[cfg(feature = "cluster")]
         if self.args.schedule.is_given() {
             lockstep_backup::schedules::check_disk(&self.args.vm, spec)?;
         }
         if (self.amendment.guest.is_some() || !self.amendment.arguments.is_empty())
-            && let Guest::Application(name) = &launch.guest
+            && let GuestKind::Application(name) = &launch.guest
             && let Some(app) = lockstep_guests::find(name)
         {
             app.check(&launch.arguments)?;

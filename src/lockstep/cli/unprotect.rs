@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use lockstep_hypervisor::process::runtime;
 use lockstep_operations::orders::{Managed, Until, order};
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 
 use super::args::cluster::ClusterArgs;
 
@@ -44,7 +44,7 @@ pub fn run(args: UnprotectArgs) -> anyhow::Result<ExitCode> {
     let until = (!args.no_wait).then_some(Until::AsSpecified);
     order(&args.cluster.arbiter, &args.vm, until, async |managed| {
         let (spec, _) = managed.specified(&args.vm)?;
-        let alone = Spec { backups: 0, ..spec.is };
+        let alone = VmSpec { backups: 0, ..spec.is };
         Ok(managed.writer.specify(&args.vm, (&alone, Some(spec.version)), None).await?)
     })
 }

@@ -47,7 +47,10 @@ pub async fn link_all(managed: &Managed, host: &str, networks: &BTreeSet<String>
 
 /// Waits until containers on this host reach the VMs that run in its linked networks.
 pub async fn await_stand_ins(managed: &Managed, host: &str) -> anyhow::Result<()> {
+    #[cfg(feature = "full")]
     orders::await_stand_ins(&managed.writer.sessions, host, || managed.view(), |_| true).await?;
+    #[cfg(not(feature = "full"))]
+    let _ = (managed, host);
     Ok(())
 }
 

@@ -19,8 +19,9 @@ use lockstep_cluster::state::{Versioned, View};
 use lockstep_docker::links::{PROJECT_LABEL, tables};
 use lockstep_hypervisor::net::user::membership::{self, Member, Membership};
 use lockstep_hypervisor::net::user::router::Directory;
+use lockstep_spec::VmSpec;
+use lockstep_spec::card::Card;
 use lockstep_spec::document::{Document, MAX_BYTES, VERSION};
-use lockstep_spec::{Card, Spec};
 use serde::{Deserialize, Serialize};
 
 use super::orders::Managed;
@@ -114,18 +115,18 @@ fn free_address(vm: &str, taken: &BTreeSet<Ipv4Addr>) -> anyhow::Result<Ipv4Addr
     membership::addresses_for(vm).find(|address| !taken.contains(address)).context("all addresses for VMs are in use")
 }
 
-fn membership_of(spec: &Spec) -> Option<Membership> {
-    spec.net.as_ref()?.membership()
+fn membership_of(spec: &VmSpec) -> Option<Membership> {
+    spec.membership().cloned()
 }
 
 /// The memberships that a VM has now, from its next boot on, and after a rollback.
-fn memberships(spec: &Spec) -> impl Iterator<Item = Membership> + use<> {
+fn memberships(spec: &VmSpec) -> impl Iterator<Item = Membership> + use<> {
     let all = [membership_of(spec), membership_of(&spec.at_next_boot())];
     all.into_iter().flatten().chain(spec.rolled_back().as_ref().and_then(membership_of))
 }
 
 /// The VMs that are in a network, by what `settings` makes of their specifications.
-fn members(view: &View, settings: impl Fn(&Spec) -> Option<Membership>) -> Vec<Member> {
+fn members(view: &View, settings: impl Fn(&VmSpec) -> Option<Membership>) -> Vec<Member> {
     let member = |(name, vm): (&String, &lockstep_cluster::state::Vm)| {
         let consoles = vm.sides.iter().map(|replica| replica.control.clone()).collect();
         let mut member = Member::new(name.clone(), settings(&vm.spec.as_ref()?.is)?, consoles);
@@ -159,13 +160,13 @@ pub fn directory(vm: &str, sessions: Arc<Sessions>) -> Directory {
 
 /// Gives `spec` the address that its VM has by the `known` specification, if it joins no further network. Such a write
 /// needs no [`Reading`], so the services of a project do not overtake each other. Returns whether that is so.
-pub(super) fn readmit(known: &Spec, spec: &mut Spec) -> bool {
+pub(super) fn readmit(known: &VmSpec, spec: &mut VmSpec) -> bool {
     let all = (membership_of(spec), membership_of(&known.at_next_boot()), memberships(known).next());
     let (Some(mut wanted), Some(next), Some(first)) = all else { return false };
     let is_member = wanted.networks.keys().all(|name| next.networks.contains_key(name));
     if is_member {
         wanted.address = first.address;
-        spec.net = Some(Card::member(&wanted));
+        spec.net = Some(Card::member(wanted));
     }
     is_member
 }
@@ -196,7 +197,7 @@ impl Reading {
 
     /// Checks that the networks of `spec` exist, and gives it an address: its earlier one, or a free one. Returns what
     /// must be written together with it.
-    pub fn admit(&self, vm: &str, spec: &mut Spec) -> anyhow::Result<(Vec<u8>, Option<i32>)> {
+    pub fn admit(&self, vm: &str, spec: &mut VmSpec) -> anyhow::Result<(Vec<u8>, Option<i32>)> {
         let mut membership = membership_of(spec).context("it is in no network")?;
         let record = self.record();
         if let Some(name) = membership.networks.keys().find(|name| !record.names.contains(*name)) {
@@ -208,7 +209,7 @@ impl Reading {
         };
         membership.address =
             addresses(true).next().map_or_else(|| free_address(vm, &addresses(false).collect()), Ok)?;
-        spec.net = Some(Card::member(&membership));
+        spec.net = Some(Card::member(membership));
         Ok(self.changed(|_| ()))
     }
 }
@@ -284,8 +285,8 @@ mod tests {
 
     use super::*;
 
-    fn spec(membership: &Membership) -> Spec {
-        Spec { net: Some(Card::member(membership)), ..Spec::default() }
+    fn spec(membership: &Membership) -> VmSpec {
+        VmSpec { net: Some(Card::member(membership.clone())), ..VmSpec::default() }
     }
 
     #[test]
@@ -295,14 +296,14 @@ mod tests {
         assert_ne!(wanted, known);
         assert!(readmit(&known, &mut wanted));
         assert_eq!(wanted, known);
-        assert!(!readmit(&known, &mut member("db", "other")) && !readmit(&Spec::default(), &mut wanted));
+        assert!(!readmit(&known, &mut member("db", "other")) && !readmit(&VmSpec::default(), &mut wanted));
     }
 
     #[test]
     fn a_vm_keeps_its_address_and_gets_none_that_another_may_boot_with() {
         let wanted = Membership::new("db", [("app".into(), [].into())].into());
-        let admitted = |others: &[(&str, &Spec)], network: &str| {
-            let vm = |spec: &Spec| Vm { spec: Some(Versioned { is: spec.clone(), version: 0 }), ..Vm::default() };
+        let admitted = |others: &[(&str, &VmSpec)], network: &str| {
+            let vm = |spec: &VmSpec| Vm { spec: Some(Versioned { is: spec.clone(), version: 0 }), ..Vm::default() };
             let vms = others.iter().map(|(name, spec)| ((*name).into(), vm(spec))).collect();
             let record = Versioned { is: Record { names: [network.into()].into(), ..Record::default() }, version: 4 };
             let (reading, mut spec) =
@@ -310,11 +311,11 @@ mod tests {
             assert_eq!(reading.admit("db", &mut spec)?.1, Some(4));
             anyhow::Ok(spec)
         };
-        let (first, plain) = (spec(&wanted), Spec { guest: Some(Default::default()), ..Spec::default() });
+        let (first, plain) = (spec(&wanted), VmSpec { guest: Some(Default::default()), ..VmSpec::default() });
         assert_eq!(admitted(&[], "app").unwrap(), first);
         let second = admitted(&[("other", &first)], "app").unwrap();
         assert_ne!(second, first);
-        let left = Spec { net: first.net.clone(), ..plain.clone() }.until_boot_of(&plain).booted();
+        let left = VmSpec { net: first.net.clone(), ..plain.clone() }.until_boot_of(&plain).booted();
         for other in [plain.until_boot_of(&first), left] {
             assert_eq!(admitted(&[("other", &other)], "app").unwrap(), second);
         }

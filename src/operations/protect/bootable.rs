@@ -12,13 +12,13 @@ use lockstep_cluster::state::View;
 use lockstep_image::roots::RootId;
 use lockstep_spec::boot::{Root, Unkept};
 use lockstep_spec::program::Program;
-use lockstep_spec::{Guest, Spec};
+use lockstep_spec::{Guest, VmSpec};
 
 use crate::roots::{copy_here, fetch};
 
 /// Checks whether there are suitable hosts, including those that the user has named, for a VM that does not run yet.
 /// `may_lack_backup`: its backup's host may come later.
-pub(super) fn check_hosts(view: &View, vm: &str, spec: &Spec, may_lack_backup: bool) -> anyhow::Result<()> {
+pub(super) fn check_hosts(view: &View, vm: &str, spec: &VmSpec, may_lack_backup: bool) -> anyhow::Result<()> {
     // Failures with an earlier specification exclude no host.
     let mut view = view.clone();
     if let Some(vm) = view.vms.get_mut(vm) {
@@ -46,15 +46,16 @@ pub(super) fn check_hosts(view: &View, vm: &str, spec: &Spec, may_lack_backup: b
 }
 
 /// Fails if it is certain that the guest of `next` cannot boot. `running` shows what is known to work.
-pub(super) async fn check_guest(view: &View, running: &Spec, next: &Spec) -> anyhow::Result<()> {
+pub(super) async fn check_guest(view: &View, running: &VmSpec, next: &VmSpec) -> anyhow::Result<()> {
     let Some(guest) = &next.guest else { return Ok(()) };
-    let options = guest.parsed_options()?;
+    next.check_decoded()?;
+    let options = &guest.options;
     let program = &options.program;
     if let Some(old) = &running.guest
         && (&old.name, &old.root, &old.image, &old.arguments)
             == (&guest.name, &guest.root, &guest.image, &guest.arguments)
         && program.kernel.is_none()
-        && finds_program_alike(&old.program()?, program)
+        && finds_program_alike(old.program(), program)
     {
         return Ok(());
     }
@@ -80,7 +81,7 @@ pub(super) async fn check_guest(view: &View, running: &Spec, next: &Spec) -> any
 }
 
 /// Fails if the file of `--root` has been replaced since `spec` was written. Its hosts would boot the new file.
-pub(super) async fn check_unreplaced(view: &View, spec: &Spec) -> anyhow::Result<()> {
+pub(super) async fn check_unreplaced(view: &View, spec: &VmSpec) -> anyhow::Result<()> {
     let Some(Guest { root: Some(root), image: Some(image), .. }) = &spec.guest else { return Ok(()) };
     if !image.is_file || RootId::of(Path::new(root)).ok().is_none_or(|found| found == image.id) {
         return Ok(());

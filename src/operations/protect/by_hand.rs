@@ -3,7 +3,8 @@
 use anyhow::{Context, ensure};
 use lockstep_cluster::state::Vm;
 use lockstep_cluster::state::replica_status::REPLICA_PATIENCE;
-use lockstep_spec::{Card, Spec};
+use lockstep_spec::VmSpec;
+use lockstep_spec::card::{Card, Link};
 
 /// The devices of such a VM, as its host reports them.
 pub(super) struct StartedByHand {
@@ -23,12 +24,16 @@ impl StartedByHand {
     }
 
     /// Its specification as it runs.
-    pub fn spec(&self) -> Spec {
-        Spec { memory_mib: self.memory_mib, net: self.has_card.then(Card::default), ..Spec::default() }
+    pub fn spec(&self) -> VmSpec {
+        VmSpec {
+            memory_mib: self.memory_mib,
+            net: self.has_card.then(|| Card::plain(Link::Bridge)),
+            ..VmSpec::default()
+        }
     }
 
     /// Refuses a specification that does not fit it.
-    pub fn check(&self, name: &str, wanted: &Spec) -> anyhow::Result<()> {
+    pub fn check(&self, name: &str, wanted: &VmSpec) -> anyhow::Result<()> {
         ensure!(
             wanted.guest.is_none(),
             "`{name}` runs already, so its guest cannot be changed (omit IMAGE, --guest and --root)"

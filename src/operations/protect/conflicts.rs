@@ -4,7 +4,7 @@ use anyhow::{Context, bail, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::scheduling::features;
 use lockstep_cluster::state::View;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 use lockstep_store::catalogue::Known;
 
 use super::Request;
@@ -13,7 +13,7 @@ use crate::volumes::owners;
 impl Request<'_> {
     /// Checks that the VM can get the volumes of `spec`. Otherwise the agents would keep trying, and take a volume as
     /// soon as its VM stops.
-    pub(super) async fn check_volumes(&self, view: &View, spec: &Spec, arbiter: &ArbiterUri) -> anyhow::Result<()> {
+    pub(super) async fn check_volumes(&self, view: &View, spec: &VmSpec, arbiter: &ArbiterUri) -> anyhow::Result<()> {
         let needed = owners::exclusive_volumes(spec);
         if needed.is_empty() {
             return Ok(());
@@ -39,15 +39,17 @@ impl Request<'_> {
 }
 
 /// Refuses what an agent of an earlier release could not start.
-pub(super) fn check_releases(view: &View, spec: &Spec) -> anyhow::Result<()> {
+pub(super) fn check_releases(view: &View, spec: &VmSpec) -> anyhow::Result<()> {
     Ok(features::check_all(view, &features::needed_by(spec)?)?)
 }
 
 /// Refuses ports and an address that another VM has.
-pub(super) fn check_network(view: &View, name: &str, spec: &Spec) -> anyhow::Result<()> {
+pub(super) fn check_network(view: &View, name: &str, spec: &VmSpec) -> anyhow::Result<()> {
     let others = view.vms.iter().filter(|(other, _)| *other != name);
     for (other, theirs) in others.filter_map(|(other, vm)| Some((other, &vm.spec.as_ref()?.is))) {
-        if let Some(ports) = spec.ports().find(|ports| theirs.ports().any(|theirs| theirs.collides_with(ports))) {
+        if let Some(ports) =
+            spec.publish.iter().find(|ports| theirs.publish.iter().any(|theirs| theirs.collides_with(ports)))
+        {
             bail!("--publish {ports}: `{other}` has this port (lockstep protect {other} --unset publish)");
         }
         if let Some(address) = spec.fixed_address() {
@@ -70,7 +72,8 @@ mod tests {
     use lockstep_cluster::records::Host;
     use lockstep_cluster::scheduling::filter::{Fitting, Wanted};
     use lockstep_cluster::scheduling::times::Times;
-    use lockstep_spec::{GATEWAY_LABEL, Guest};
+    use lockstep_spec::Guest;
+    use lockstep_spec::stored::GATEWAY_LABEL;
 
     use super::*;
 
@@ -82,9 +85,12 @@ mod tests {
             view.hosts.entry(name.into()).or_default().record =
                 Some(Host { capacity_mib: 1 << 20, labels, ..Host::default() });
         }
-        let with = |option: &str| Spec {
-            guest: Some(Guest { options: vec![option.into()], ..Guest::default() }),
-            ..Spec::default()
+        let with = |option: &str| VmSpec {
+            guest: Some(Guest {
+                options: lockstep_spec::options::Options::parse(&[option.into()]).unwrap().into(),
+                ..Guest::default()
+            }),
+            ..VmSpec::default()
         };
         for (now, next, is_kept_away) in [
             ("--internal", "--internal", true),

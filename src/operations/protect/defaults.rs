@@ -2,9 +2,9 @@
 
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::state::View;
-use lockstep_spec::Spec;
-use lockstep_spec::launch::{MachineLog, Protection};
-use lockstep_spec::protection::Quorum;
+use lockstep_spec::VmSpec;
+use lockstep_spec::launch::Protection;
+use lockstep_spec::protection::{MachineLog, Quorum};
 use lockstep_transport::roster::{self, Kind};
 
 use super::Request;
@@ -33,8 +33,8 @@ pub fn is_too_small_for_logs(view: &View, arbiter: &ArbiterUri) -> bool {
 
 impl Request<'_> {
     /// A cluster with a roster has a storage node on each host, so its VMs get a log if it would survive a loss.
-    pub(super) fn defaults(&self, view: &View, arbiter: &ArbiterUri) -> Spec {
-        let mut spec = Spec::default();
+    pub(super) fn defaults(&self, view: &View, arbiter: &ArbiterUri) -> VmSpec {
+        let mut spec = VmSpec::default();
         if let Some((_, living)) = hosts(view, arbiter) {
             let disk = self.disk.and_then(|disk| disk.parse().ok());
             let log = Quorum::default_for(living, self.method.unwrap_or_default(), disk.as_ref()).map(MachineLog::new);

@@ -5,7 +5,7 @@ use lockstep_cluster::records::Host;
 use lockstep_cluster::records::placement::{Placement, Why};
 use lockstep_cluster::state::{View, Vm};
 use lockstep_hypervisor::status::Role;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 
 use super::by_hand::StartedByHand;
 
@@ -19,7 +19,7 @@ pub(super) struct Found<'a> {
     /// Its devices, if it runs without a specification.
     pub by_hand: Option<StartedByHand>,
     /// Its specification, or what that would be. `None`: it is new.
-    pub running: Option<Spec>,
+    pub running: Option<VmSpec>,
 }
 
 impl<'a> Found<'a> {
@@ -69,7 +69,7 @@ impl<'a> Found<'a> {
     }
 
     /// Whether it exists, and gets these settings only by a boot.
-    pub fn needs_boot_for(&self, wanted: &Spec) -> bool {
+    pub fn needs_boot_for(&self, wanted: &VmSpec) -> bool {
         self.running.as_ref().is_some_and(|now| now.until_boot_of(wanted).next_boot.is_some())
     }
 }

@@ -10,7 +10,7 @@ use lockstep_image::rewritten;
 use lockstep_image::roots::RootId;
 use lockstep_spec::program::Program;
 use lockstep_spec::root_files::{stashed, warn_of_data_in_memory, with_host_files};
-use lockstep_spec::{Guest, Image, Spec};
+use lockstep_spec::{Guest, Image, VmSpec};
 
 use super::{NamedRoot, Request, unchanged};
 
@@ -23,7 +23,7 @@ pub(super) enum Took {
 
 impl Request<'_> {
     /// Sets the image of `spec`. It stays that of the `earlier` one, unless the request names an image or files.
-    pub(super) async fn choose_image(&self, view: &View, earlier: Spec, spec: &mut Spec) -> anyhow::Result<Took> {
+    pub(super) async fn choose_image(&self, view: &View, earlier: VmSpec, spec: &mut VmSpec) -> anyhow::Result<Took> {
         let (images, images_before) = (spec.disk_images(), earlier.disk_images());
         let Some(guest @ Guest { root: Some(_), .. }) = &mut spec.guest else { return Ok(Took::NoTime) };
         if let Some(image) = self.sent.get() {
@@ -34,7 +34,8 @@ impl Request<'_> {
             let image = Image { id: RootId::of(file)?, origin: None, is_file: false };
             return self.send_if_changed(view, [&earlier, spec], image, file).await;
         }
-        let program = guest.program()?;
+        let options = guest.options.clone();
+        let program = &options.program;
         if program.kernel.is_some() {
             let Some(NamedRoot::Kernel) = self.root else { return Ok(Took::NoTime) };
             let file = program.pack_kernel(&guest.arguments, spec.memory_mib)?;
@@ -49,8 +50,8 @@ impl Request<'_> {
                 mounts.host.iter().map(|files| (files.clone(), stashed(files, &mounts, &covered))),
             ))
         };
-        let before = places(&earlier.guest.clone().unwrap_or_default().program()?, images_before)?;
-        let has_new_files = !self.mounts.host.is_empty() || places(&program, images)? != before;
+        let before = places(earlier.program(), images_before)?;
+        let has_new_files = !self.mounts.host.is_empty() || places(program, images)? != before;
         if self.root.is_none() && !has_new_files {
             return Ok(Took::NoTime);
         }
@@ -78,7 +79,13 @@ impl Request<'_> {
     }
 
     /// The same as [`send`](Self::send), but the first specification's image may do for the second.
-    async fn send_if_changed(&self, view: &View, specs: [&Spec; 2], image: Image, file: &Path) -> anyhow::Result<Took> {
+    async fn send_if_changed(
+        &self,
+        view: &View,
+        specs: [&VmSpec; 2],
+        image: Image,
+        file: &Path,
+    ) -> anyhow::Result<Took> {
         let (image, file) = unchanged::earlier_image(view, specs, &image, file).await.unwrap_or((image, file.into()));
         self.send(view, image, &file).await
     }

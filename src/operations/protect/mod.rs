@@ -21,11 +21,12 @@ use lockstep_cluster::state::writer::Written;
 use lockstep_image::reference::Reference;
 use lockstep_image::store::Pulled;
 use lockstep_replication::Method;
+use lockstep_spec::disk::Disk;
 use lockstep_spec::document::{Document, MAX_BYTES};
-use lockstep_spec::launch::{Amendment, Disk, Guest, Root};
+use lockstep_spec::launch::{Amendment, GuestKind, Root};
 use lockstep_spec::mounts::Mounts;
 use lockstep_spec::root_files::warn_of_data_in_memory_for;
-use lockstep_spec::{Card, Image, RestartPolicy, Spec};
+use lockstep_spec::{Image, RestartPolicy, VmSpec};
 
 pub use self::defaults::is_too_small_for_logs;
 use self::found::Found;
@@ -42,7 +43,7 @@ type NetworksRecord = Option<(Vec<u8>, Option<i32>)>;
 /// Turns a VM's specification into the one that its owner wants.
 pub trait Change {
     /// Changes the specification. It is called again if another writer was faster.
-    fn apply(&self, spec: &mut Spec) -> anyhow::Result<()>;
+    fn apply(&self, spec: &mut VmSpec) -> anyhow::Result<()>;
 
     /// Gets a container image to this computer, and returns it with the path of its root image.
     fn pull(&self, name: &Reference) -> anyhow::Result<(Pulled, PathBuf)>;
@@ -51,8 +52,13 @@ pub trait Change {
 /// Saves a VM's data before a change can harm them.
 pub trait BeforeWrite {
     /// The record of `vm` is about to get the `wanted` settings. `boots`: the VM exists, and they take a boot.
-    fn before_write<'a>(&'a self, view: &'a View, vm: &'a str, wanted: &'a Spec, boots: bool)
-    -> LocalBoxFuture<'a, ()>;
+    fn before_write<'a>(
+        &'a self,
+        view: &'a View,
+        vm: &'a str,
+        wanted: &'a VmSpec,
+        boots: bool,
+    ) -> LocalBoxFuture<'a, ()>;
 }
 
 /// When a change takes effect.
@@ -64,7 +70,7 @@ pub enum Mode {
     BootAnew,
     /// [`update`](crate::update) boots the VM right afterwards.
     Update,
-    /// The same, and the change applies to the [previous](Spec::previous) settings.
+    /// The same, and the change applies to the [previous](VmSpec::previous) settings.
     Rollback,
     /// The VM is new, and does not boot yet. So its new volumes are not awaited: see [`Request::new_volumes`].
     Create,
@@ -77,7 +83,7 @@ pub enum Mode {
 pub enum NamedRoot {
     /// A container image.
     Container(Reference),
-    /// The file [`Guest::root`](lockstep_spec::Guest::root).
+    /// The file [`GuestKind::root`](lockstep_spec::Guest::root).
     File,
     /// An image of this computer's stock kernel and initrd.
     Kernel,
@@ -147,10 +153,10 @@ impl<'a> Request<'a> {
     /// The same for a `change` that applies this amendment.
     pub fn amending(vm: &'a str, mode: Mode, change: &'a dyn Change, by: &'a Amendment) -> anyhow::Result<Self> {
         let root = match &by.guest {
-            Some(Guest::Linux { root: Root::Container(name), .. }) => Some(NamedRoot::Container(name.parse()?)),
-            Some(Guest::Linux { .. }) => Some(NamedRoot::File),
-            Some(Guest::Stock { .. }) => Some(NamedRoot::Kernel),
-            Some(Guest::Application(_) | Guest::Elf(_) | Guest::Booted { .. }) | None => None,
+            Some(GuestKind::Linux { root: Root::Container(name), .. }) => Some(NamedRoot::Container(name.parse()?)),
+            Some(GuestKind::Linux { .. }) => Some(NamedRoot::File),
+            Some(GuestKind::Stock { .. }) => Some(NamedRoot::Kernel),
+            Some(GuestKind::Application(_) | GuestKind::Elf(_) | GuestKind::Booted { .. }) | None => None,
         };
         Ok(Request {
             root,
@@ -169,10 +175,10 @@ impl<'a> Request<'a> {
     }
 
     /// Whether a VM that runs with this specification would have to boot for the change. No record is written.
-    pub async fn needs_boot(&self, managed: &Managed, running: &Spec) -> anyhow::Result<bool> {
+    pub async fn needs_boot(&self, managed: &Managed, running: &VmSpec) -> anyhow::Result<bool> {
         let mut wanted = running.at_next_boot();
         self.change.apply(&mut wanted)?;
-        if wanted.net.as_ref().and_then(Card::membership).is_some() {
+        if wanted.membership().is_some() {
             Reading::of(managed).await?.admit(self.vm, &mut wanted)?;
         }
         while self.choose_image(&*managed.view()?, running.at_next_boot(), &mut wanted).await? == image::Took::Long {}
@@ -181,7 +187,7 @@ impl<'a> Request<'a> {
 
     /// Fails if an agent is too old for a new VM with this change.
     pub fn check_releases(&self, managed: &Managed) -> anyhow::Result<()> {
-        let mut wanted = Spec::default();
+        let mut wanted = VmSpec::default();
         self.change.apply(&mut wanted)?;
         conflicts::check_releases(&*managed.view()?, &wanted)
     }
@@ -227,7 +233,7 @@ impl<'a> Request<'a> {
 
     /// Refuses what other VMs have, and gets the image to the hosts, without writing a record. Returns the wanted
     /// specification.
-    pub async fn rehearse(&self, managed: &Managed) -> anyhow::Result<Spec> {
+    pub async fn rehearse(&self, managed: &Managed) -> anyhow::Result<VmSpec> {
         let view = managed.view()?;
         let earlier = self.earlier(managed, &Found::of(&view, self.vm).await?)?;
         let mut wanted = earlier.clone();
@@ -238,10 +244,10 @@ impl<'a> Request<'a> {
     }
 
     /// The settings to which the change applies.
-    fn earlier(&self, managed: &Managed, found: &Found) -> anyhow::Result<Spec> {
+    fn earlier(&self, managed: &Managed, found: &Found) -> anyhow::Result<VmSpec> {
         let spec = match &found.running {
             Some(running) => running.at_next_boot(),
-            None => Spec { id: Some(getrandom::u32()?), ..self.defaults(found.view, &managed.arbiter) },
+            None => VmSpec { id: Some(getrandom::u32()?), ..self.defaults(found.view, &managed.arbiter) },
         };
         if self.mode != Mode::Rollback {
             return Ok(spec);
@@ -251,7 +257,7 @@ impl<'a> Request<'a> {
 
     /// Applies the change, refuses what other VMs have, and gets the image to the hosts. Returns the wanted
     /// specification, and the record of the networks if that must be written too. `None`: the state is too old by now.
-    async fn prepare(&self, managed: &Managed, found: &Found<'_>) -> anyhow::Result<Option<(Spec, NetworksRecord)>> {
+    async fn prepare(&self, managed: &Managed, found: &Found<'_>) -> anyhow::Result<Option<(VmSpec, NetworksRecord)>> {
         let (view, name, running) = (found.view, self.vm, found.running.as_ref());
         let earlier = self.earlier(managed, found)?;
         let mut wanted = earlier.clone();
@@ -262,10 +268,10 @@ impl<'a> Request<'a> {
         }
         conflicts::check_network(view, name, &wanted)?;
         conflicts::check_releases(view, &wanted)?;
-        let networks = match wanted.net.as_ref().and_then(Card::membership) {
-            Some(_) if found.vm.spec.as_ref().is_some_and(|known| readmit(&known.is, &mut wanted)) => None,
-            Some(_) => Some(Reading::of(managed).await?.admit(name, &mut wanted)?),
-            None => None,
+        let networks = match wanted.membership().is_some() {
+            true if found.vm.spec.as_ref().is_some_and(|known| readmit(&known.is, &mut wanted)) => None,
+            true => Some(Reading::of(managed).await?.admit(name, &mut wanted)?),
+            false => None,
         };
         let boots = self.mode == Mode::BootAnew || (self.is_update() && found.needs_boot_for(&wanted));
         if boots || running.is_none_or(|running| running.at_next_boot().disk != wanted.disk) {

@@ -3,14 +3,14 @@
 use anyhow::{anyhow, bail, ensure};
 use lockstep_cluster::records::placement::Placement;
 use lockstep_cluster::state::Condition;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 
 use super::bootable;
 use super::found::Found;
 
 /// What a request writes.
 pub(super) struct Records {
-    pub spec: Spec,
+    pub spec: VmSpec,
     /// `None`: the agents decide.
     pub placement: Option<Placement>,
 }
@@ -19,7 +19,7 @@ pub(super) struct Records {
 type Hosts<'a> = [Option<&'a str>; 2];
 
 /// What needs a boot waits for the next one, except a log.
-pub(super) fn change(found: &Found, wanted: Spec) -> anyhow::Result<Records> {
+pub(super) fn change(found: &Found, wanted: VmSpec) -> anyhow::Result<Records> {
     if let Some(running) = &found.running {
         // Its owner would believe that the VM survives the loss of all its hosts.
         ensure!(
@@ -33,7 +33,7 @@ pub(super) fn change(found: &Found, wanted: Spec) -> anyhow::Result<Records> {
 }
 
 /// What needs a boot waits for the next one. A new VM boots.
-pub(super) fn next_boot(found: &Found, wanted: Spec) -> anyhow::Result<Records> {
+pub(super) fn next_boot(found: &Found, wanted: VmSpec) -> anyhow::Result<Records> {
     let Some(mut running) = found.running.clone() else { return first(found, wanted, None) };
     let name = found.name;
     if found.is_to_boot() && !found.runs {
@@ -50,7 +50,7 @@ pub(super) fn next_boot(found: &Found, wanted: Spec) -> anyhow::Result<Records> 
 }
 
 /// A new VM does not boot yet.
-pub(super) fn create(found: &Found, wanted: Spec) -> anyhow::Result<Records> {
+pub(super) fn create(found: &Found, wanted: VmSpec) -> anyhow::Result<Records> {
     match found.running {
         None => first(found, wanted, Some(Placement { ended: Some("created".into()), ..Placement::default() })),
         Some(_) => change(found, wanted),
@@ -58,7 +58,7 @@ pub(super) fn create(found: &Found, wanted: Spec) -> anyhow::Result<Records> {
 }
 
 /// A VM that has ended or was lost boots with the wanted settings.
-pub(super) fn boot_anew(found: &Found, wanted: Spec) -> anyhow::Result<Records> {
+pub(super) fn boot_anew(found: &Found, wanted: VmSpec) -> anyhow::Result<Records> {
     if found.is_to_boot() && (found.runs || found.is_starting()) {
         return next_boot(found, wanted);
     }
@@ -73,13 +73,13 @@ pub(super) fn boot_anew(found: &Found, wanted: Spec) -> anyhow::Result<Records> 
 }
 
 /// The next boot follows at once, so the program must not be stopped for one that cannot be.
-pub(super) async fn update(found: &Found<'_>, wanted: Spec, [primary, backup]: Hosts<'_>) -> anyhow::Result<Records> {
+pub(super) async fn update(found: &Found<'_>, wanted: VmSpec, [primary, backup]: Hosts<'_>) -> anyhow::Result<Records> {
     let Some(running) = found.running.as_ref().filter(|_| found.runs || !found.is_to_boot()) else {
         return next_boot(found, wanted);
     };
     let (name, stops) = (found.name, found.runs && found.needs_boot_for(&wanted));
     // The hosts that its first boot preferred may be gone.
-    let anywhere = Spec { primary: primary.map(String::from), backup: backup.map(String::from), ..wanted.clone() };
+    let anywhere = VmSpec { primary: primary.map(String::from), backup: backup.map(String::from), ..wanted.clone() };
     let lacks_backup = running.backups > 0 && found.vm.condition() == Condition::Unprotected;
     bootable::check_hosts(found.view, name, &anywhere, !stops || lacks_backup)?;
     if stops {
@@ -91,13 +91,13 @@ pub(super) async fn update(found: &Found<'_>, wanted: Spec, [primary, backup]: H
 }
 
 /// The same, if the hosts still have the previous root image.
-pub(super) async fn rollback(found: &Found<'_>, wanted: Spec, hosts: Hosts<'_>) -> anyhow::Result<Records> {
+pub(super) async fn rollback(found: &Found<'_>, wanted: VmSpec, hosts: Hosts<'_>) -> anyhow::Result<Records> {
     let records = update(found, wanted.clone(), hosts).await?;
     bootable::check_unreplaced(found.view, &wanted).await.map(|()| records)
 }
 
 /// The records of a new VM.
-fn first(found: &Found, wanted: Spec, placement: Option<Placement>) -> anyhow::Result<Records> {
+fn first(found: &Found, wanted: VmSpec, placement: Option<Placement>) -> anyhow::Result<Records> {
     let name = found.name;
     if let Some(claim) = found.vm.last_winner() {
         bail!(

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use lockstep_cluster::state::View;
 use lockstep_image::erofs::file_system;
 use lockstep_machine::machine::root_image;
-use lockstep_spec::{Image, Spec};
+use lockstep_spec::{Image, VmSpec};
 
 use crate::roots::{first_difference, root_here};
 
@@ -14,12 +14,12 @@ use crate::roots::{first_difference, root_here};
 /// the VM. Outside Compose, only their rewritten programs may differ. An image that cannot be compared has changed.
 pub(super) async fn earlier_image(
     view: &View,
-    [earlier, wanted]: [&Spec; 2],
+    [earlier, wanted]: [&VmSpec; 2],
     new: &Image,
     file: &Path,
 ) -> Option<(Image, PathBuf)> {
     let (guest, mut kept) = (earlier.guest.as_ref()?, wanted.clone());
-    let is_service = guest.program().ok()?.service.is_some();
+    let is_service = guest.program().service.is_some();
     // This also lets the next comparison find the file on this computer.
     let open = |path: &Path| root_image::find(root_image::open(path).ok()?).ok();
     let opened = (is_service || !new.is_file).then(|| open(file))??;

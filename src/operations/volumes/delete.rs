@@ -1,6 +1,6 @@
 //! Deletes a volume of storage nodes.
 
-use anyhow::{bail, ensure};
+use anyhow::{Context, bail, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::state::View;
 use lockstep_cluster::state::reader::look;
@@ -29,6 +29,8 @@ pub async fn delete(arbiter: &ArbiterUri, known: &Known, name: &str, force: bool
 pub(super) async fn check_unused(arbiter: &ArbiterUri, catalogue: &Catalogue, name: &str) -> anyhow::Result<()> {
     let volume = catalogue.volume(name)?;
     let view = if let ArbiterUri::ZooKeeper(_) = arbiter { look(arbiter).await? } else { View::default() };
+    view.check_specs(|_, _| true)
+        .with_context(|| format!("cannot tell whether a VM has `{name}` (--force deletes it anyway)"))?;
     let Some(holder) = owners::holder(volume) else {
         let Some(vm) = owners::needed_by(&view, name) else { return Ok(()) };
         bail!("`{vm}` has the volume `{name}`, or boots with it: stop it first, or add --force");

@@ -14,9 +14,12 @@ use super::Local;
 /// Whether each volume in a VM's record has a size. `None`: this release cannot read its mounts.
 async fn sizes_in_record(arbiter: &ArbiterUri, vm: &str) -> anyhow::Result<Option<BTreeMap<String, bool>>> {
     let (view, mut sizes) = (reader::look(arbiter).await?, BTreeMap::new());
+    if view.check_spec(vm).is_err() {
+        return Ok(None);
+    }
     let specs = view.vms.get(vm).and_then(|vm| vm.spec.as_ref()).map(|spec| [spec.is.clone(), spec.is.at_next_boot()]);
     for guest in specs.into_iter().flatten().filter_map(|spec| spec.guest) {
-        let Ok(mounts) = guest.program().and_then(|program| program.mounts()) else { return Ok(None) };
+        let Ok(mounts) = guest.program().mounts() else { return Ok(None) };
         sizes.extend(mounts.named.into_iter().map(|volume| (volume.name, volume.size.is_some())));
     }
     Ok(Some(sizes))

@@ -3,17 +3,12 @@
 use std::collections::BTreeSet;
 
 use lockstep_cluster::state::{View, Vm};
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 use lockstep_store::catalogue::VolumeRecord;
 
-/// The volumes that are a VM's disk.
-pub fn volumes(spec: &Spec) -> BTreeSet<String> {
-    spec.volumes()
-}
-
 /// The volumes without which a VM does not boot if another one has them.
-pub(crate) fn exclusive_volumes(spec: &Spec) -> BTreeSet<String> {
-    if spec.disk_spec().is_some_and(|disk| disk.read_only || disk.force) { BTreeSet::new() } else { volumes(spec) }
+pub(crate) fn exclusive_volumes(spec: &VmSpec) -> BTreeSet<String> {
+    if spec.disk_spec().is_some_and(|disk| disk.read_only || disk.force) { BTreeSet::new() } else { spec.volumes() }
 }
 
 /// The name of the VM that has taken a volume and not given it back. It may have been killed since. The name of a VM
@@ -25,7 +20,8 @@ pub fn holder(volume: &VolumeRecord) -> Option<&str> {
 
 /// A VM other than `but` that writes to this volume, or that the agents are about to boot with it.
 pub(crate) fn claimant<'a>(view: &'a View, volume: &str, but: &str) -> Option<&'a str> {
-    let writes = |spec: &Spec| volumes(spec).contains(volume) && spec.disk_spec().is_some_and(|disk| !disk.read_only);
+    let writes =
+        |spec: &VmSpec| spec.volumes().contains(volume) && spec.disk_spec().is_some_and(|disk| !disk.read_only);
     let claims = |vm: &Vm| {
         let Some(spec) = vm.spec.as_ref().map(|spec| &spec.is) else { return false };
         (vm.runner().is_some() && writes(spec)) || (vm.is_to_boot() && writes(&spec.at_next_boot()))
@@ -40,7 +36,7 @@ pub(super) fn needed_by<'a>(view: &'a View, volume: &str) -> Option<&'a str> {
 }
 
 fn specifies(vm: &Vm, volume: &str) -> bool {
-    vm.spec.iter().flat_map(|spec| [spec.is.clone(), spec.is.at_next_boot()]).any(|it| volumes(&it).contains(volume))
+    vm.spec.iter().flat_map(|spec| [spec.is.clone(), spec.is.at_next_boot()]).any(|it| it.volumes().contains(volume))
 }
 
 /// A VM whose records name this volume: its specification, or a replica that may still run.

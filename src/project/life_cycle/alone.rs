@@ -33,7 +33,7 @@ impl Inspect for Alone<'_> {
 
     fn definition(&self, _: &str) -> Option<(String, Program)> {
         let guest = self.stack.state_of(self.vm).ok()?.spec?.is.guest?;
-        Some((guest.image.as_ref()?.origin.clone()?, guest.program().ok()?))
+        Some((guest.image.as_ref()?.origin.clone()?, guest.program().clone()))
     }
 
     fn ports(&self, published: &[String], _: &str) -> Vec<String> {
@@ -42,9 +42,8 @@ impl Inspect for Alone<'_> {
 
     async fn running(&self) -> anyhow::Result<Vec<String>> {
         let state = self.stack.state_of(self.vm)?;
-        let guest = state.runner().and(state.spec.as_ref()).and_then(|spec| spec.is.guest.clone());
-        let label = guest.unwrap_or_default().program()?.service;
-        Ok(Vec::from_iter(label.and_then(|label| Some(label.split_once('/')?.1.to_owned()))))
+        let service = state.runner().and(state.program().own_service());
+        Ok(Vec::from_iter(service.map(|service| service.name.clone())))
     }
 
     async fn has_left(&self, _: &str) -> bool {

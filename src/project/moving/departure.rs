@@ -11,7 +11,6 @@ use lockstep_cluster::local_system::invocation::{COMPOSE, docker_compose};
 use lockstep_compose::Project;
 use lockstep_hypervisor::process::runtime;
 use lockstep_operations::lone;
-use lockstep_operations::volumes::owners;
 use lockstep_service::images::Images;
 
 use super::containers;
@@ -156,7 +155,7 @@ impl Stack<'_> {
         let mut images = BTreeMap::new();
         for (vm, service) in self.vms(&[])? {
             let Some(guest) = self.state_of(&vm)?.spec.and_then(|spec| spec.is.guest) else { continue };
-            let running = match guest.program()?.containers.into_iter().find(|it| it.name == service) {
+            let running = match guest.program().containers.iter().cloned().find(|it| it.name == service) {
                 Some(container) => container.image.map(|name| Running { name, pinned: None }),
                 None => guest.root.map(|name| Running { name, pinned: guest.image.and_then(|image| image.origin) }),
             };
@@ -195,7 +194,7 @@ impl Stack<'_> {
             project.name
         );
         for (vm, state) in &self.managed.view()?.vms {
-            let used = BTreeSet::from_iter(state.spec.iter().flat_map(|spec| owners::volumes(&spec.is)));
+            let used = BTreeSet::from_iter(state.spec.iter().flat_map(|spec| spec.is.volumes()));
             let is_shared = |volume: &&String| project.volumes.values().any(|it| it.name == **volume);
             if let Some(volume) = used.iter().find(is_shared).filter(|_| !vms.contains(vm)) {
                 bail!("the VM `{vm}` has the volume `{volume}` too, and would not move: remove it first");

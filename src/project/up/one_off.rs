@@ -15,17 +15,17 @@ use lockstep_compose::{Condition, Group, Port, Project, PullPolicy, Restart, Ser
 use lockstep_hypervisor::net::user::membership::check_alias;
 use lockstep_hypervisor::process::{GRACE, runtime, signalled};
 use lockstep_operations::protect::Mode;
-use lockstep_operations::volumes::owners;
 use lockstep_service::image_volumes;
 use lockstep_service::images::Images;
 use lockstep_service::names::group_of;
 use lockstep_service::settings::Settings;
 use lockstep_spec::boot::LEAST_MIB;
+use lockstep_spec::program::ServiceId;
 use lockstep_store::catalogue::Known;
 
 use super::super::listing::State;
 use super::super::notices::Notices;
-use super::super::{Stack, one_off_label, pod};
+use super::super::{Stack, pod};
 use super::{Plan, Up};
 
 /// The options of `run`.
@@ -287,7 +287,7 @@ impl<'a> OneOff<'a> {
     /// Takes the mounts from `own` whose volumes a running VM has, so that the others can be reached.
     fn leave_out_taken_volumes(&self, stack: &Stack<'_>, own: &mut Service) -> anyhow::Result<()> {
         for (vm, state) in stack.managed.view()?.vms.iter().filter(|(_, state)| !state.stays_down()) {
-            let taken = BTreeSet::from_iter(state.spec.iter().flat_map(|spec| owners::volumes(&spec.is)));
+            let taken = BTreeSet::from_iter(state.spec.iter().flat_map(|spec| spec.is.volumes()));
             for mount in own.volumes.extract_if(.., |mount| taken.contains(&self.project.volumes[&mount.volume].name)) {
                 note!("warning: {} is left out, because `{vm}` has its volume: name a service there", mount.target);
             }
@@ -364,7 +364,10 @@ impl<'a> OneOff<'a> {
             let mut notices = Notices::load(&stack).await?;
             stack.announce_image_copies(&Vec::from_iter(project.services.values()), &mut notices).await?;
             let mut pod = Settings::of_pod(&project, &Vec::from_iter(&plan.services))?;
-            pod.make_one_off(one_off_label(&project, self.service), self.id);
+            pod.make_one_off(
+                ServiceId { project: project.name.clone(), name: self.service.into(), is_one_off: true },
+                self.id,
+            );
             plan.pods.push(pod);
             plan.print_notices(&mut notices);
             stack.provide_directories(project.services.values(), &[], &mut notices).await?;

@@ -11,7 +11,7 @@ use lockstep_cluster::state::View;
 use lockstep_docker::client::Port;
 use lockstep_hypervisor::net::user::publish::{Ports, Protocol};
 use lockstep_operations::protect::Mode;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 
 use super::super::Stack;
 use super::Plan;
@@ -26,7 +26,7 @@ pub(crate) struct Incumbent {
 }
 
 /// Fails unless the hosts have room for all replicas of these VMs at once.
-fn check_placement(view: &View, mut vms: Vec<(&String, Spec)>) -> anyhow::Result<()> {
+fn check_placement(view: &View, mut vms: Vec<(&String, VmSpec)>) -> anyhow::Result<()> {
     let (times, agents) =
         (Times::default(), view.hosts.iter().filter_map(|(name, it)| Some((name, it.record.as_ref()?))));
     let mut hosts = Vec::from_iter(agents.map(|(name, agent)| {

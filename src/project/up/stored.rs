@@ -9,7 +9,7 @@ use super::{Mode, NamedVolume, Settings, Stack, Vm};
 /// kept those directories in memory, so the boot would lose their data. Returns whether that is the case.
 pub(super) async fn defer_image_volumes(stack: &Stack<'_>, settings: &Settings<'_>, vm: &Vm) -> anyhow::Result<bool> {
     let Some(old) = vm.spec.as_ref().map(|spec| &spec.is) else { return Ok(false) };
-    let mounted = old.guest.clone().unwrap_or_default().program()?.mounts()?.named;
+    let mounted = old.program().mounts()?.named;
     if settings.image_volumes.iter().all(|volume| mounted.contains(volume))
         || settings.without_image_volumes().request(Mode::NextBoot)?.needs_boot(&stack.managed, old).await?
     {

@@ -10,12 +10,13 @@ use lockstep_hypervisor::net::user::publish::Ports;
 use lockstep_image::reference::Reference;
 use lockstep_machine::machine::memory;
 use lockstep_spec::boot::{check_host_name, signal_number};
+use lockstep_spec::card::Card;
 use lockstep_spec::document::{Document, MAX_BYTES};
 use lockstep_spec::launch::Protection;
 use lockstep_spec::mounts::WrittenMount;
 use lockstep_spec::options::Options;
 use lockstep_spec::program::{Container, Program};
-use lockstep_spec::{Card, Guest, Spec};
+use lockstep_spec::{Guest, VmSpec};
 
 use super::{
     FREE_PORTS, add_volumes, cpu, default_mib, host_files, is_in_pod, log, networks, pod, program_of, published, tmpfs,
@@ -106,12 +107,12 @@ fn least_record_bytes(project: &Project, vm: &str, members: &[&Service]) -> anyh
             joined.entry(network).or_default().extend(aliases);
         }
         for port in super::host_ports(service) {
-            publish.push(published(port, port.published.unwrap_or(FREE_PORTS.start)).to_string());
+            publish.push(published(port, port.published.unwrap_or(FREE_PORTS.start)));
         }
     }
-    let guest = Some(Guest { options: options.words(), arguments, ..Guest::default() });
-    let net = (!joined.is_empty()).then(|| Card::member(&Membership::new(vm, joined)));
-    Ok(Spec { guest, net, publish, ..Spec::default() }.to_bytes().len())
+    let guest = Some(Guest { options: options.into(), arguments, ..Guest::default() });
+    let net = (!joined.is_empty()).then(|| Card::member(Membership::new(vm, joined)));
+    Ok(VmSpec { guest, net, publish, ..VmSpec::default() }.to_bytes().len())
 }
 
 fn check_names(project: &Project, service: &Service) -> anyhow::Result<()> {

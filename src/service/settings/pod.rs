@@ -12,8 +12,9 @@ use lockstep_image::container::Config;
 use lockstep_image::tree::{Kind, Node, ROOT, Tree};
 use lockstep_operations::orders::Managed;
 use lockstep_operations::roots::{first_difference, root_here};
-use lockstep_spec::Spec;
-use lockstep_spec::launch::{Card, Launch};
+use lockstep_spec::VmSpec;
+use lockstep_spec::card::Card;
+use lockstep_spec::launch::Launch;
 use lockstep_spec::mounts::{NamedVolume, Share, WrittenMount};
 use lockstep_spec::options::Options;
 use lockstep_spec::program::{Container, Program, Variable};
@@ -276,7 +277,7 @@ impl<'a> Settings<'a> {
         let (view, Launch { options: Options { program, .. }, memory_mib, .. }) = (managed.view()?, &mut self.launch);
         let old = view.vms.get(&self.vm).and_then(|vm| Some(vm.spec.as_ref()?.is.at_next_boot()));
         let has_same_size = old.as_ref().is_some_and(|old| old.memory_mib == *memory_mib);
-        let old = old.and_then(|old| old.guest?.program().ok()).unwrap_or_default().containers;
+        let old = old.unwrap_or_default().program().containers.clone();
         if !has_key(&program.containers) || has_key(&old) {
             return Ok(());
         }
@@ -291,10 +292,10 @@ impl<'a> Settings<'a> {
     }
 
     /// Whether this pod gives a member the image that it has in the VM `old`. Names do not tell, because tags move.
-    pub async fn keeps_image(&self, managed: &Managed, member: &Settings<'_>, old: &Spec) -> anyhow::Result<bool> {
+    pub async fn keeps_image(&self, managed: &Managed, member: &Settings<'_>, old: &VmSpec) -> anyhow::Result<bool> {
         let guest = old.guest.as_ref().context("it has no guest")?;
         let image = guest.image.as_ref().context("it has no image")?;
-        if guest.program()?.containers.is_empty() {
+        if guest.program().containers.is_empty() {
             return Ok(image.origin == member.image.0.pinned().map(|name| name.to_string()));
         }
         // A pod's record has no digests of its containers' images.

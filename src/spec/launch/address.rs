@@ -9,8 +9,9 @@ use lockstep_hypervisor::net::tap;
 use lockstep_transport::roster;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Launch, ROUTER};
+use super::Launch;
 use crate::address::Address;
+use crate::card::ROUTER;
 
 /// The longest host name that DHCP servers take.
 const MAX_NAME: usize = 63;

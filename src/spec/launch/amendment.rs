@@ -8,21 +8,22 @@ use lockstep_hypervisor::keeper::Limits;
 use lockstep_machine::machine::cpu::Cpu;
 use lockstep_replication::{Method, ReleaseOn};
 
-use super::{BootedBy, Disk, Guest, Launch, MachineLog, Network, Processor, Protection, Root};
+use super::{BootedBy, GuestKind, Launch, Network, Processor, Protection, Root};
 use crate::boot::check_memory;
+use crate::disk::Disk;
 use crate::mounts::Mount;
 use crate::options::Options;
 use crate::program::Variable;
-use crate::protection::LogChoice;
-use crate::{RestartPolicy, Spec};
+use crate::protection::{LogChoice, MachineLog};
+use crate::{RestartPolicy, VmSpec};
 
 /// Changes of a VM. What is `None` or empty stays as it is.
 #[derive(Clone, Debug, Default)]
-#[allow(missing_docs, reason = "the fields are those of `Launch` and `Spec`")]
+#[allow(missing_docs, reason = "the fields are those of `Launch` and `VmSpec`")]
 pub struct Amendment {
     /// These are removed first.
     pub unset: Vec<Unset>,
-    pub guest: Option<Guest>,
+    pub guest: Option<GuestKind>,
     pub options: Options,
     pub arguments: Vec<String>,
     pub cpu: Option<Cpu>,
@@ -36,7 +37,7 @@ pub struct Amendment {
     pub release_on: Option<ReleaseOn>,
     pub keep: KeepChange,
     pub backups: Option<u32>,
-    /// [`Spec::restart`] and [`Spec::restart_policy`].
+    /// [`VmSpec::restart`] and [`VmSpec::restart_policy`].
     pub restart: Option<(bool, Option<RestartPolicy>)>,
     pub allow_other_cpu: Option<bool>,
     pub primary: Option<String>,
@@ -130,7 +131,7 @@ impl std::str::FromStr for Unset {
 }
 
 impl Unset {
-    fn apply(&self, launch: &mut Launch, spec: &mut Spec) {
+    fn apply(&self, launch: &mut Launch, spec: &mut VmSpec) {
         let program = &mut launch.options.program;
         match self {
             Unset::Program => launch.arguments.clear(),
@@ -150,7 +151,7 @@ impl Unset {
             Unset::Cpu => launch.processor = Processor::Offered,
             Unset::Disk => launch.disk = None,
             Unset::Net => launch.card = None,
-            Unset::Publish => (launch.ports, spec.publish, launch.options.vm.open_ports) = Default::default(),
+            Unset::Publish => (launch.ports, spec.unknown_ports, launch.options.vm.open_ports) = Default::default(),
             Unset::LogQuorum => launch.protection.get_or_insert_default().log = None,
             Unset::KeepLast => spec.keep = None,
             Unset::Primary => spec.primary = None,
@@ -196,15 +197,19 @@ impl Amendment {
             *path = absolute(path)?;
         }
         match &mut self.guest {
-            Some(Guest::Elf(path)) => on_each_host("--guest", path)?,
-            Some(Guest::Linux { root: Root::File(path), .. }) => on_each_host("--root", path)?,
-            Some(Guest::Linux { root: Root::ThisHost(_), .. }) => bail!(
+            Some(GuestKind::Elf(path)) => on_each_host("--guest", path)?,
+            Some(GuestKind::Linux { root: Root::File(path), .. }) => on_each_host("--root", path)?,
+            Some(GuestKind::Linux { root: Root::ThisHost(_), .. }) => bail!(
                 "--add is for a program of this host: make a root image that each host gets (lockstep image make), and \
                  name it with --root"
             ),
             // The image that the hosts get is named after its kernel.
-            Some(Guest::Stock { root }) => *root = program.kernel.clone().map(Into::into),
-            Some(Guest::Linux { root: Root::Container(_), .. } | Guest::Application(_) | Guest::Booted { .. })
+            Some(GuestKind::Stock { root }) => *root = program.kernel.clone().map(Into::into),
+            Some(
+                GuestKind::Linux { root: Root::Container(_), .. }
+                | GuestKind::Application(_)
+                | GuestKind::Booted { .. },
+            )
             | None => {}
         }
         if let Some(disk) = self.disk.as_ref().map(Disk::spec) {
@@ -220,7 +225,7 @@ impl Amendment {
     }
 
     /// Changes the record of the VM `vm`, and returns its new launch.
-    pub fn apply(&self, vm: &str, spec: &mut Spec) -> anyhow::Result<Launch> {
+    pub fn apply(&self, vm: &str, spec: &mut VmSpec) -> anyhow::Result<Launch> {
         let mut launch = Launch::of(spec)?;
         if !launch.options.program.mounts()?.named.is_empty() {
             // It follows from the volumes.
@@ -240,10 +245,10 @@ impl Amendment {
     }
 
     /// The arguments and the program's settings stay, unless they were for another kind of guest.
-    fn change_guest(&self, launch: &mut Launch, spec: &mut Spec) {
+    fn change_guest(&self, launch: &mut Launch, spec: &mut VmSpec) {
         let Some(guest) = self.guest.clone() else { return };
         let is_same_kind = match (&launch.guest, &guest) {
-            (Guest::Application(old), Guest::Application(new)) => old == new,
+            (GuestKind::Application(old), GuestKind::Application(new)) => old == new,
             (old, new) => std::mem::discriminant(old) == std::mem::discriminant(new),
         };
         if !is_same_kind {
@@ -268,7 +273,7 @@ impl Amendment {
             program.kernel.is_none() || program.initrd.is_none() || given.kernel.is_some() == given.initrd.is_some(),
             "a kernel and its initrd are replaced together: give both --kernel and --initrd"
         );
-        if let Some(Guest::Linux { root, .. }) = &self.guest {
+        if let Some(GuestKind::Linux { root, .. }) = &self.guest {
             program.is_container = given.is_container || matches!(root, Root::Container(_));
         }
         program.host_files_in_root = !program.mounts()?.host.is_empty();
@@ -284,7 +289,7 @@ impl Amendment {
         launch.memory_mib = self.memory_mib.unwrap_or(launch.memory_mib);
         launch.disk = self.disk.clone().or(launch.disk.take());
         // Other guests have no volumes, which the check says.
-        let has_volumes = matches!(launch.guest, Guest::Linux { .. });
+        let has_volumes = matches!(launch.guest, GuestKind::Linux { .. });
         if let Some(disk) = Disk::replicated(&launch.options.program.mounts()?.named).filter(|_| has_volumes) {
             ensure!(
                 launch.disk.replace(disk).is_none(),
@@ -313,7 +318,7 @@ impl Amendment {
     }
 
     /// Where the VM may run, and what happens after its guest's end.
-    fn change_hosts(&self, vm: &str, spec: &mut Spec) -> anyhow::Result<()> {
+    fn change_hosts(&self, vm: &str, spec: &mut VmSpec) -> anyhow::Result<()> {
         spec.backups = self.backups.unwrap_or(spec.backups);
         (spec.restart, spec.restart_policy) = self.restart.unwrap_or((spec.restart, spec.restart_policy));
         spec.allow_other_cpu = self.allow_other_cpu.unwrap_or(spec.allow_other_cpu);

@@ -4,8 +4,10 @@ use anyhow::{Context, bail, ensure};
 use lockstep_hypervisor::disk::spec::Format;
 use lockstep_replication::{Method, ReleaseOn};
 
-use super::{Disk, Guest, Launch, Link, Processor};
+use super::{GuestKind, Launch, Processor};
 use crate::boot::check_memory;
+use crate::card::Link;
+use crate::disk::Disk;
 use crate::kernel::needs_replay;
 use crate::mounts::Mount;
 use crate::options::Options;
@@ -28,7 +30,7 @@ impl Launch {
             self.options.program.check_pod()?;
         }
         // A snapshot decides everything but where its devices are.
-        if by == BootedBy::ThisProcess && matches!(self.guest, Guest::Booted { .. }) {
+        if by == BootedBy::ThisProcess && matches!(self.guest, GuestKind::Booted { .. }) {
             return self.check_disk(by);
         }
         self.check_guest(by)?;
@@ -44,16 +46,16 @@ impl Launch {
 
     fn check_guest(&self, by: BootedBy) -> anyhow::Result<()> {
         match self.guest {
-            Guest::Linux { .. } => return check_memory(self.memory_mib),
-            Guest::Stock { .. } => {
+            GuestKind::Linux { .. } => return check_memory(self.memory_mib),
+            GuestKind::Stock { .. } => {
                 ensure!(self.processor != Processor::Previous, "a stock kernel needs hosts of release 0.4 or later");
                 return Ok(());
             }
-            Guest::Application(_) | Guest::Elf(_) | Guest::Booted { .. } => {}
+            GuestKind::Application(_) | GuestKind::Elf(_) | GuestKind::Booted { .. } => {}
         }
         let mut options = self.options.clone();
         // Any guest that boots can have the settings of a pair.
-        if !matches!(self.guest, Guest::Booted { .. }) {
+        if !matches!(self.guest, GuestKind::Booted { .. }) {
             options.pair = Default::default();
         }
         if by == BootedBy::ThisProcess && self.disk.is_some() {
@@ -68,7 +70,7 @@ impl Launch {
             }
             (None, _) => {}
         }
-        if let Guest::Booted { .. } = self.guest {
+        if let GuestKind::Booted { .. } = self.guest {
             ensure!(
                 self.arguments.is_empty(),
                 "a program needs its root image (--root), and arguments need a guest (--guest)"
@@ -93,7 +95,7 @@ impl Launch {
             return Ok(());
         };
         // The agents do not know the volumes of a guest that was booted by hand.
-        if by == BootedBy::Agents && matches!(self.guest, Guest::Booted { .. }) {
+        if by == BootedBy::Agents && matches!(self.guest, GuestKind::Booted { .. }) {
             return Ok(());
         }
         let (named, slots) =
@@ -126,7 +128,7 @@ impl Launch {
         };
         match (&card.link, &self.guest) {
             // Its network stack knows no router outside of its own network.
-            (Link::Routed(_), Guest::Application(_)) => bail!("a routed address is for a Linux program"),
+            (Link::Routed(_), GuestKind::Application(_)) => bail!("a routed address is for a Linux program"),
             (Link::Member(_), guest) if !guest.is_linux() => {
                 let which = if by == BootedBy::Agents { " that the agents boot" } else { "" };
                 bail!("--network is for a Linux program{which}")

@@ -6,9 +6,13 @@
 use anyhow::{Context, ensure};
 use lockstep_machine::machine::cpu::Cpu;
 
-use super::{Guest, Launch, Link, Processor, Protection, Root};
+use super::{GuestKind, Launch, Processor, Protection, Root};
+use crate::VmSpec;
 use crate::address::Address;
-use crate::{LinkKind, Spec};
+use crate::card::Link;
+use crate::options::Options;
+use crate::stored::BootRecord;
+use crate::stored::words::without_address;
 
 /// How a replica starts.
 #[derive(Clone, Copy, Debug)]
@@ -30,7 +34,7 @@ pub struct Handover<'a> {
     /// The VM's name.
     pub vm: &'a str,
     /// Its record, with this host's path of the root image.
-    pub spec: &'a Spec,
+    pub spec: &'a VmSpec,
     /// The TAP device that the agent has created for it.
     pub tap: Option<&'a str>,
     /// How the replica starts.
@@ -42,7 +46,7 @@ impl Handover<'_> {
     pub fn launch(&self) -> anyhow::Result<Launch> {
         let mut launch = match self.start {
             Start::Boot { shared } => self.boot(shared)?,
-            Start::Restore => Launch { protection: Some(Protection::of(self.spec)?), ..Launch::of_devices(self.spec)? },
+            Start::Restore => Launch { protection: Some(Protection::of(self.spec)), ..Launch::of_devices(self.spec)? },
             Start::Backup => Launch::of_devices(self.spec)?,
         };
         launch.options.vm.address = self.address();
@@ -67,7 +71,7 @@ impl Handover<'_> {
         // Each host's ingress opens the ports.
         let mut launch = Launch { ports: Vec::new(), ..Launch::of(self.spec)? };
         // A root image without a digest is a file of each host, whatever its name looks like.
-        if let Guest::Linux { root, .. } = &mut launch.guest
+        if let GuestKind::Linux { root, .. } = &mut launch.guest
             && let Root::Container(path) = root
         {
             *root = Root::File(path.as_str().into());
@@ -79,20 +83,27 @@ impl Handover<'_> {
         Ok(launch)
     }
 
-    /// The same as words for the program of another release. They are not looked into, because it may know more
-    /// settings than this one. They end with the guest's arguments.
+    /// The options of the VM's pair, which a restore takes as words.
+    pub fn pair_words(spec: &VmSpec) -> Vec<String> {
+        let pair = spec.guest.as_ref().map(|guest| guest.options.pair.clone()).unwrap_or_default();
+        Options { pair, ..Options::default() }.words()
+    }
+
+    /// The launch as words for the program of another release, which may know more settings than this one.
+    /// They end with the guest's arguments.
     pub fn words(&self) -> anyhow::Result<Vec<String>> {
-        let (spec, boots) = (self.spec, matches!(self.start, Start::Boot { .. }));
+        let (spec, boots) = (BootRecord::of(self.spec), matches!(self.start, Start::Boot { .. }));
         let mut words = Vec::new();
         let mut add = |more: &[&str]| words.extend(more.iter().map(|word| (*word).to_owned()));
         if let Some(disk) = &spec.disk {
             add(&["--disk", disk]);
         }
-        if let Some(card) = &spec.net {
-            let link = match card.link() {
-                LinkKind::User => "user".into(),
-                LinkKind::Tap(device) => format!("tap={device}"),
-                LinkKind::Bridge | LinkKind::Routed(_) => format!("tap={}", self.tap.context("it has no TAP device")?),
+        if let Some((card, typed)) = spec.net.as_ref().zip(self.spec.net.as_ref()) {
+            let link = match typed.link() {
+                Link::User | Link::Member(_) => "user".into(),
+                Link::Socket(path) => format!("socket={}", path.display()),
+                Link::Tap(device) => format!("tap={device}"),
+                Link::Bridge | Link::Routed(_) => format!("tap={}", self.tap.context("it has no TAP device")?),
             };
             let has_settings = boots && !card.settings.is_empty();
             add(&["--net", &if has_settings { format!("{link},{}", card.settings) } else { link }]);
@@ -116,7 +127,7 @@ impl Handover<'_> {
             None => add(&["--previous-machine"]),
         }
         spec.log.iter().for_each(|log| add(&["--log-quorum", &log.quorum]));
-        Ok([words, guest.options_without_address(), vec!["--".into()], guest.arguments.clone()].concat())
+        Ok([words, without_address(&guest.options), vec!["--".into()], guest.arguments.clone()].concat())
     }
 }
 
@@ -128,7 +139,7 @@ mod tests {
     #[test]
     fn settings_of_a_later_release_stop_only_a_boot_by_this_one() {
         let record = br#"{"guest":{"root":"/r","options":["--later=1"]},"net":{"settings":"later=1"}}"#;
-        let spec = Spec::from_bytes(record).unwrap();
+        let spec = VmSpec::from_bytes(record).unwrap();
         let handover = |start| Handover { vm: "vm", spec: &spec, tap: Some("t"), start };
         for start in [Start::Backup, Start::Restore] {
             assert_eq!(handover(start).launch().unwrap().card, Some("tap=t".parse().unwrap()));
@@ -140,9 +151,15 @@ mod tests {
     }
 
     #[test]
+    fn a_restore_gets_the_options_of_its_pair_despite_those_of_a_later_release() {
+        let record = br#"{"guest":{"options":["--workdir","--verify-outputs","--later=1","--verify-outputs"]}}"#;
+        assert_eq!(Handover::pair_words(&VmSpec::from_bytes(record).unwrap()), ["--verify-outputs"]);
+    }
+
+    #[test]
     fn a_replica_gets_the_settings_of_its_vm_and_pair_as_in_release_0_6() {
         let record = br#"{"guest":{"root":"/r","options":["--internal","--address=10.0.0.5","--verify-outputs"]}}"#;
-        let spec = Spec::from_bytes(record).unwrap();
+        let spec = VmSpec::from_bytes(record).unwrap();
         let boot = Handover { vm: "vm", spec: &spec, tap: None, start: Start::Boot { shared: None } };
         let words = boot.words().unwrap().join(" ");
         assert!(words.starts_with("--address 10.0.0.5 ") && words.ends_with(" --internal --verify-outputs --"));

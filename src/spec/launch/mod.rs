@@ -11,19 +11,17 @@
 //! | module | what is in it |
 //! | --- | --- |
 //! | `encoding` | the encoding of a launch on its way to a replica |
-//! | `card`, `disk`, `protection` | its parts |
+//! | `protection` | the settings of its pair |
 //! | `network` | which card the options for networks and ports imply |
 //! | `address` | gives a guest its own address on this host |
 //! | `check` | which settings go together |
-//! | `record` | converts a launch to the words of a [`Spec`], and back |
+//! | `record` | takes a launch from a [`VmSpec`], and puts it back |
 //! | `handover` | what an agent tells a replica |
 //! | `amendment` | the changes of `protect` and `update` |
 
 mod address;
 mod amendment;
-mod card;
 mod check;
-mod disk;
 mod encoding;
 mod handover;
 mod network;
@@ -38,21 +36,21 @@ use lockstep_machine::machine::cpu::Cpu;
 use serde::{Deserialize, Serialize};
 
 pub use self::amendment::{Amendment, KeepChange, Unset};
-pub use self::card::{Card, Link, ROUTER};
 pub use self::check::BootedBy;
-pub use self::disk::Disk;
 pub use self::handover::{Handover, Start};
 pub use self::network::{Network, NetworkChoice};
-pub use self::protection::{MachineLog, Protection};
-use crate::Spec;
+pub use self::protection::Protection;
 use crate::boot::{DEFAULT_MIB, MAX_HOST_NAME, is_in_host_name};
+use crate::card::Card;
+use crate::disk::Disk;
 use crate::options::Options;
+use crate::{VmSpec, as_text};
 
 /// How a VM boots.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Launch {
     /// The kind of guest, and where its files are.
-    pub guest: Guest,
+    pub guest: GuestKind,
     /// The settings of its program, of the VM and of its pair.
     #[serde(rename = "program", with = "encoding::options")]
     pub options: Options,
@@ -67,7 +65,7 @@ pub struct Launch {
     /// Its network card.
     pub card: Option<Card>,
     /// The ports of the host that lead to it.
-    #[serde(with = "encoding::texts")]
+    #[serde(with = "as_text::list")]
     pub ports: Vec<Ports>,
     /// `None`: it runs alone, or a backup gets this from its primary.
     pub protection: Option<Protection>,
@@ -75,7 +73,7 @@ pub struct Launch {
 
 /// What boots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Guest {
+pub enum GuestKind {
     /// An application of the built-in image.
     Application(String),
     /// An ELF image with a PVH entry point.
@@ -116,39 +114,39 @@ pub enum Processor {
     /// All that its hosts have.
     Offered,
     /// These.
-    Given(#[serde(with = "encoding::text")] Cpu),
+    Given(#[serde(with = "as_text::one")] Cpu),
     /// Those of release 0.2, on that release's machine.
     Previous,
 }
 
-impl Guest {
+impl GuestKind {
     /// Whether it is a Linux program or a stock kernel.
     pub(crate) fn is_linux(&self) -> bool {
-        matches!(self, Guest::Linux { .. } | Guest::Stock { .. })
+        matches!(self, GuestKind::Linux { .. } | GuestKind::Stock { .. })
     }
 
     /// Whether it is a stock kernel.
     pub fn is_stock(&self) -> bool {
-        matches!(self, Guest::Stock { .. })
+        matches!(self, GuestKind::Stock { .. })
     }
 
     /// The path of its root image, if that is known.
     pub fn root_image(&self) -> Option<&Path> {
         match self {
-            Guest::Linux { root: Root::File(path), .. } => Some(path),
-            Guest::Stock { root } | Guest::Booted { root } => root.as_deref(),
-            Guest::Application(_) | Guest::Elf(_) | Guest::Linux { .. } => None,
+            GuestKind::Linux { root: Root::File(path), .. } => Some(path),
+            GuestKind::Stock { root } | GuestKind::Booted { root } => root.as_deref(),
+            GuestKind::Application(_) | GuestKind::Elf(_) | GuestKind::Linux { .. } => None,
         }
     }
 
     fn default_mib(&self) -> u64 {
-        if self.is_linux() { DEFAULT_MIB } else { Spec::default().memory_mib }
+        if self.is_linux() { DEFAULT_MIB } else { VmSpec::default().memory_mib }
     }
 }
 
 impl Launch {
     /// That of a guest without settings, devices and protection.
-    pub fn new(guest: Guest) -> Self {
+    pub fn new(guest: GuestKind) -> Self {
         let (options, arguments, disk, card, ports, protection) = Default::default();
         let (processor, memory_mib) = (Processor::Offered, guest.default_mib());
         Launch { guest, options, arguments, processor, memory_mib, disk, card, ports, protection }

@@ -4,8 +4,9 @@ use anyhow::{bail, ensure};
 use lockstep_hypervisor::net::user::membership::{Membership, Networks};
 use lockstep_hypervisor::net::user::publish::Ports;
 
-use super::{Card, Launch, Link};
+use super::Launch;
 use crate::address::{Address, OpenPorts, is_only_at};
+use crate::card::{Card, Link};
 
 /// The values of `--network`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

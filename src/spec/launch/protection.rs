@@ -1,12 +1,11 @@
 //! How the VM of a launch is protected.
 
 use anyhow::ensure;
-use lockstep_replication::{Method, ReleaseOn, Settings};
+use lockstep_replication::{Method, Settings};
 use serde::{Deserialize, Serialize};
 
-use super::encoding;
-use crate::Spec;
-use crate::protection::Quorum;
+use crate::VmSpec;
+use crate::protection::MachineLog;
 
 /// The settings of a pair that cannot change while its guest lives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,30 +20,9 @@ pub struct Protection {
     pub log: Option<MachineLog>,
 }
 
-/// A log that storage nodes keep.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MachineLog {
-    /// How many of them keep it.
-    #[serde(with = "encoding::text")]
-    pub quorum: Quorum,
-    /// What the VM's outputs wait for.
-    #[serde(with = "encoding::text")]
-    pub release_on: ReleaseOn,
-}
-
-impl MachineLog {
-    /// What outputs wait for unless the user says otherwise.
-    pub const RELEASE_ON: ReleaseOn = ReleaseOn::Both;
-
-    /// One with this quorum.
-    pub fn new(quorum: Quorum) -> Self {
-        MachineLog { quorum, release_on: Self::RELEASE_ON }
-    }
-}
-
 impl Default for Protection {
     fn default() -> Self {
-        let Spec { heartbeat_ms, timeout_ms, method, .. } = Spec::default();
+        let VmSpec { heartbeat_ms, timeout_ms, method, .. } = VmSpec::default();
         Protection { heartbeat_ms, timeout_ms, method, log: None }
     }
 }

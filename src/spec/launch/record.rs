@@ -1,136 +1,119 @@
-//! Converts a launch to the words of a [`Spec`], and back.
-//!
-//! Agents of earlier releases read those words, and a VM boots anew when they change. So a launch that is stored
-//! unchanged leaves every byte as it was.
+//! Takes a launch from a [`VmSpec`], and puts it back.
 
 use std::path::Path;
+use std::sync::Arc;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{bail, ensure};
 
-use super::{Card, Disk, Guest, Launch, Link, MachineLog, Processor, Protection, Root};
-use crate::{LinkKind, Spec};
+use super::{GuestKind, Launch, Processor, Protection, Root};
+use crate::card::{Card, Link};
+use crate::{Guest, VmSpec};
 
 impl Launch {
-    /// That of a record, without the changes that wait in it. Fails if a later release has written a setting that this
-    /// one does not know.
-    pub fn of(spec: &Spec) -> anyhow::Result<Self> {
+    /// That of a specification, without the changes that wait in it. Fails if a later release has written a setting that
+    /// this one does not know.
+    pub(crate) fn of(spec: &VmSpec) -> anyhow::Result<Self> {
+        spec.undecoded.iter().try_for_each(|undecoded| Err(undecoded.error()))?;
         let mut launch = Launch {
             memory_mib: spec.memory_mib,
-            disk: disk_of(spec)?,
-            card: spec.net.as_ref().map(|card| Card::with_settings(link_of(card), &card.settings)).transpose()?,
-            ports: spec.ports().collect(),
-            protection: Some(Protection::of(spec)?),
-            ..Launch::new(Guest::Booted { root: None })
+            disk: spec.disk.clone(),
+            card: spec.net.clone(),
+            ports: spec.publish.clone(),
+            protection: Some(Protection::of(spec)),
+            ..Launch::new(GuestKind::Booted { root: None })
         };
         let Some(guest) = &spec.guest else { return Ok(launch) };
-        (launch.options, launch.arguments) = (guest.parsed_options()?, guest.arguments.clone());
-        if let Some(cpu) = &guest.cpu {
-            launch.processor = Processor::Given(cpu.parse().map_err(|why| anyhow!("--cpu {cpu}: {why}"))?);
-        }
+        launch.options.clone_from(&guest.options);
+        launch.arguments.clone_from(&guest.arguments);
+        launch.processor = guest.cpu.map_or(Processor::Offered, Processor::Given);
         launch.guest = match &guest.root {
-            Some(root) if launch.options.program.kernel.is_some() => Guest::Stock { root: Some(root.into()) },
-            Some(root) if root.starts_with('/') => Guest::Linux { root: Root::File(root.into()), kernel: None },
-            Some(name) => Guest::Linux { root: Root::Container(name.clone()), kernel: None },
-            None if guest.name.contains('/') => Guest::Elf(guest.name.clone().into()),
-            None => Guest::Application(guest.name.clone()),
+            Some(root) if guest.is_stock() => GuestKind::Stock { root: Some(root.into()) },
+            Some(root) if root.starts_with('/') => GuestKind::Linux { root: Root::File(root.into()), kernel: None },
+            Some(name) => GuestKind::Linux { root: Root::Container(name.clone()), kernel: None },
+            None if guest.name.contains('/') => GuestKind::Elf(guest.name.clone().into()),
+            None => GuestKind::Application(guest.name.clone()),
         };
         Ok(launch)
     }
 
-    /// Only the root image, the disk and the link of a record. A replica that boots nothing needs no more, and so
+    /// Only the root image, the disk and the link of a specification. A replica that boots nothing needs no more, and so
     /// starts whatever else a later release has written.
-    pub(super) fn of_devices(spec: &Spec) -> anyhow::Result<Self> {
+    pub(super) fn of_devices(spec: &VmSpec) -> anyhow::Result<Self> {
+        spec.undecoded.iter().try_for_each(|undecoded| undecoded.check_storage())?;
         let root = spec.guest.as_ref().and_then(|guest| guest.root.as_ref()).map(Into::into);
-        let card = spec.net.as_ref().map(|card| Card::with_settings(link_of(card), "")).transpose()?;
-        let mut launch = Launch { disk: disk_of(spec)?, card, ..Launch::new(Guest::Booted { root }) };
+        let card = spec.net.as_ref().map(Card::without_settings);
+        let mut launch = Launch { disk: spec.disk.clone(), card, ..Launch::new(GuestKind::Booted { root }) };
         launch.options.vm.address = spec.address();
         Ok(launch)
     }
 
-    /// Writes it into a record. The digest of the root image stays, until the request chooses another.
-    pub fn store(&self, spec: &mut Spec) -> anyhow::Result<()> {
-        spec.guest = self.guest_record(spec.guest.take())?;
+    /// Writes it into a specification. The digest of the root image stays, until the request chooses another.
+    pub fn store(&self, spec: &mut VmSpec) -> anyhow::Result<()> {
+        spec.check_decoded()?;
+        let has_socket = matches!(self.card.as_ref().map(Card::link), Some(Link::Socket(_)));
+        ensure!(!has_socket, "agents cannot connect a network card to a socket");
+        spec.guest = self.guest_of(spec.guest.take())?;
         spec.memory_mib = self.memory_mib;
-        spec.disk = self.disk.as_ref().map(|disk| disk.spelling().into());
-        spec.net = self.card.as_ref().map(card_record).transpose()?;
-        // Otherwise the ports that only a later release understands would be lost.
-        if !spec.ports().eq(self.ports.iter().cloned()) {
-            spec.publish = self.ports.iter().map(ToString::to_string).collect();
+        spec.disk.clone_from(&self.disk);
+        spec.net.clone_from(&self.card);
+        if spec.publish != self.ports {
+            spec.publish.clone_from(&self.ports);
+            spec.unknown_ports.clear();
         }
         self.protection.unwrap_or_default().store(spec);
+        *spec = std::mem::take(spec).normalized();
         Ok(())
     }
 
-    fn guest_record(&self, earlier: Option<crate::Guest>) -> anyhow::Result<Option<crate::Guest>> {
+    fn guest_of(&self, earlier: Option<Guest>) -> anyhow::Result<Option<Guest>> {
         let text = |path: &Path| path.display().to_string();
-        let named = |name| crate::Guest { name, ..crate::Guest::default() };
-        let earlier = earlier.filter(|earlier| earlier.root.is_some()).unwrap_or_default();
-        let rooted = |root| crate::Guest { root: Some(root), ..earlier };
-        let mut guest = match &self.guest {
-            Guest::Booted { .. } => return Ok(None),
-            Guest::Application(name) => named(name.clone()),
-            Guest::Elf(path) => named(text(path)),
-            Guest::Linux { root: Root::Container(name), kernel: None } => rooted(name.clone()),
-            Guest::Linux { root: Root::File(root), kernel: None } | Guest::Stock { root: Some(root) } => {
+        let Guest { root, image, unknown_fields, .. } = earlier.unwrap_or_default();
+        let named = |name| Guest { name, ..Guest::default() };
+        let rooted = |path| Guest { root: Some(path), image: image.filter(|_| root.is_some()), ..Guest::default() };
+        let guest = match &self.guest {
+            GuestKind::Booted { .. } => return Ok(None),
+            GuestKind::Application(name) => named(name.clone()),
+            GuestKind::Elf(path) => named(text(path)),
+            GuestKind::Linux { root: Root::Container(name), kernel: None } => rooted(name.clone()),
+            GuestKind::Linux { root: Root::File(root), kernel: None } | GuestKind::Stock { root: Some(root) } => {
                 rooted(text(root))
             }
-            Guest::Linux { .. } | Guest::Stock { root: None } => bail!("agents cannot boot a guest of this host"),
+            GuestKind::Linux { .. } | GuestKind::Stock { root: None } => {
+                bail!("agents cannot boot a guest of this host")
+            }
         };
-        guest.cpu = match self.processor {
+        let cpu = match self.processor {
             Processor::Offered => None,
-            Processor::Given(cpu) => Some(cpu.to_string()),
+            Processor::Given(cpu) => Some(cpu),
             Processor::Previous => bail!("agents choose the previous machine themselves"),
         };
-        guest.options = self.options.words();
-        Ok(Some(crate::Guest { arguments: self.arguments.clone(), ..guest }))
+        let options = Arc::new(self.options.clone());
+        Ok(Some(Guest { cpu, options, arguments: self.arguments.clone(), unknown_fields, ..guest }))
     }
 }
 
 impl Protection {
-    /// That of a record.
-    pub fn of(spec: &Spec) -> anyhow::Result<Self> {
-        let log = spec.log.as_ref().map(|crate::Log { quorum, release_on }| {
-            let quorum = quorum.parse().map_err(|why| anyhow!("--log-quorum {quorum}: {why}"))?;
-            anyhow::Ok(MachineLog { quorum, release_on: *release_on })
-        });
-        let Spec { heartbeat_ms, timeout_ms, method, .. } = *spec;
-        Ok(Protection { heartbeat_ms, timeout_ms, method, log: log.transpose()? })
+    /// That of a specification.
+    pub fn of(spec: &VmSpec) -> Self {
+        let VmSpec { heartbeat_ms, timeout_ms, method, log, .. } = *spec;
+        Protection { heartbeat_ms, timeout_ms, method, log }
     }
 
-    /// Writes it into a record.
-    pub fn store(self, spec: &mut Spec) {
-        (spec.heartbeat_ms, spec.timeout_ms, spec.method) = (self.heartbeat_ms, self.timeout_ms, self.method);
-        spec.log = self.log.map(|log| crate::Log { quorum: log.quorum.to_string(), release_on: log.release_on });
+    /// Writes it into a specification.
+    pub fn store(self, spec: &mut VmSpec) {
+        Protection {
+            heartbeat_ms: spec.heartbeat_ms,
+            timeout_ms: spec.timeout_ms,
+            method: spec.method,
+            log: spec.log,
+        } = self;
     }
-}
-
-fn disk_of(spec: &Spec) -> anyhow::Result<Option<Disk>> {
-    spec.disk.as_ref().map(|disk| disk.parse()).transpose().context("--disk")
-}
-
-fn link_of(card: &crate::Card) -> Link {
-    match card.link() {
-        LinkKind::Bridge => Link::Bridge,
-        LinkKind::Tap(device) => Link::Tap(device.into()),
-        // A member is told by its settings.
-        LinkKind::User => Link::User,
-        LinkKind::Routed(address) => Link::Routed(address),
-    }
-}
-
-fn card_record(card: &Card) -> anyhow::Result<crate::Card> {
-    let link = match &card.link {
-        Link::Bridge => LinkKind::Bridge,
-        Link::Tap(device) => LinkKind::Tap(device),
-        Link::User | Link::Member(_) => LinkKind::User,
-        Link::Routed(address) => LinkKind::Routed(*address),
-        Link::Socket(_) => bail!("agents cannot connect a network card to a socket"),
-    };
-    Ok(crate::Card::new(link, card.spelling.clone()))
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
     use crate::document::Document;
 
@@ -159,10 +142,19 @@ mod tests {
                 r#"{{"guest":{guest},"net":{card},"disk":"/d,cache=none,mode=shared","publish":["80:80","later"],
                     "log":{{"quorum":"3/5","release_on":"quorum"}},"timeout_ms":999}}"#
             );
-            let spec = Spec::from_bytes(record.as_bytes()).expect(&record);
+            let spec = VmSpec::from_bytes(record.as_bytes()).expect(&record);
             let (launch, mut stored) = (Launch::of(&spec).expect(&record), spec.clone());
             launch.store(&mut stored).unwrap();
             assert_eq!(stored, spec);
+            let [read, written] =
+                [record.as_bytes(), &stored.to_bytes()].map(|it| serde_json::from_slice::<Value>(it).unwrap());
+            for path in ["/guest/cpu", "/disk", "/net", "/log"] {
+                assert_eq!(written.pointer(path), read.pointer(path), "{record}");
+            }
+            assert!(
+                read.pointer("/guest/options").is_none_or(|words| *words == written["guest"]["options"]),
+                "{record}"
+            );
             assert_eq!(Launch::read(&launch.to_bytes().unwrap()[..]).unwrap(), launch);
         }
     }

@@ -5,7 +5,7 @@ use lockstep_agent::reconciler::Process as State;
 use lockstep_agent::state_machine::{Departure, Input};
 use lockstep_cluster::records::Host;
 use lockstep_cluster::records::placement::{Placement, Wish};
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 use support::Random;
 
 use super::world::{Part, Proc, World};
@@ -130,7 +130,7 @@ impl World {
     pub fn change_a_vm(&mut self, random: &mut Random) {
         let names: Vec<String> = self.machines.keys().cloned().collect();
         let spec = self.machines.get_mut(random.pick(&names)).unwrap().vm.spec.as_mut().unwrap();
-        let wanted = Spec { disk: Some(format!("/disk{}", self.round)), ..spec.is.at_next_boot() };
+        let wanted = VmSpec { disk: Some(format!("/disk{}", self.round).parse().unwrap()), ..spec.is.at_next_boot() };
         (spec.is, spec.version) = (spec.is.until_boot_of(&wanted), spec.version + 1);
     }
 

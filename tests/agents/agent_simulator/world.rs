@@ -19,7 +19,7 @@ use lockstep_cluster::state::{HostView, Versioned, View, Vm};
 use lockstep_hypervisor::status::Role;
 use lockstep_replication::ReleaseOn;
 use lockstep_replication::phase::Phase;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 use lockstep_spec::document::VERSION;
 use support::Random;
 
@@ -63,7 +63,7 @@ pub(super) struct Proc {
     pub(super) part: Part,
     pub(super) generation: u64,
     /// The disk in its command line. It stands for all settings that cannot change while a guest lives.
-    pub(super) disk: Option<String>,
+    pub(super) disk: Option<lockstep_spec::disk::Disk>,
     /// Whether it boots the guest without a backup.
     starts_alone: bool,
     /// The round from which on it runs and has a record.
@@ -170,7 +170,7 @@ pub struct World {
 }
 
 impl World {
-    pub fn new(hosts: &[Host], specs: &[(String, Spec)], injected_bug: InjectedBug) -> World {
+    pub fn new(hosts: &[Host], specs: &[(String, VmSpec)], injected_bug: InjectedBug) -> World {
         let mut world = World {
             round: 100,
             arbiters: Vec::new(),

@@ -7,7 +7,9 @@ use lockstep_hypervisor::units;
 use lockstep_machine::machine::cpu::Cpu;
 use lockstep_replication::Settings;
 use lockstep_spec::address::Address;
-use lockstep_spec::launch::{Card, Disk, Guest, Launch, Network, Processor, Protection, Root};
+use lockstep_spec::card::Card;
+use lockstep_spec::disk::Disk;
+use lockstep_spec::launch::{GuestKind, Launch, Network, Processor, Protection, Root};
 use lockstep_spec::options::Options;
 use lockstep_spec::program::Program;
 
@@ -160,7 +162,7 @@ impl LaunchArgs {
         if let Some(option) = option.or(fixed.first_option()) {
             note!("warning: --{option} has no effect with --from: the snapshot has the program as it runs");
         }
-        self.launch_of(Guest::Booted { root }, options)
+        self.launch_of(GuestKind::Booted { root }, options)
     }
 
     /// What boots, as the user has named it.
@@ -175,7 +177,7 @@ impl LaunchArgs {
         Ok((options, self.image.get()?.map(|(_, root)| root).or(self.program.root.clone())))
     }
 
-    fn launch_of(&self, guest: Guest, options: Options) -> anyhow::Result<Launch> {
+    fn launch_of(&self, guest: GuestKind, options: Options) -> anyhow::Result<Launch> {
         let mut launch = Launch { options, arguments: self.arguments.clone(), ..Launch::new(guest) };
         launch.processor = processor(self.cpu, self.previous_machine);
         launch.memory_mib = self.memory.unwrap_or(launch.memory_mib);
@@ -196,22 +198,22 @@ pub(in crate::cli) fn guest(
     add: &[PathBuf],
     program: &Program,
     words: &[String],
-) -> anyhow::Result<Guest> {
+) -> anyhow::Result<GuestKind> {
     let is_file =
         |name: &&str| lockstep_guests::find(name).is_none() && (name.contains(['/', '.']) || Path::new(name).is_file());
     Ok(match (root, name) {
-        (root, _) if program.kernel.is_some() => Guest::Stock { root },
+        (root, _) if program.kernel.is_some() => GuestKind::Stock { root },
         (Some(root), _) => {
             let kernel = name.filter(|name| lockstep_guests::find(name).is_none()).map(PathBuf::from);
-            Guest::Linux { root: Root::File(root), kernel }
+            GuestKind::Linux { root: Root::File(root), kernel }
         }
         (None, None) if words.first().is_some_and(|word| !word.contains('=')) => {
-            Guest::Linux { root: Root::ThisHost(add.into()), kernel: None }
+            GuestKind::Linux { root: Root::ThisHost(add.into()), kernel: None }
         }
         (None, _) => {
             ensure!(add.is_empty(), "--add is for Linux programs: name an image, or a program after `--`");
-            let application = || Guest::Application(name.unwrap_or("shell").into());
-            name.filter(is_file).map_or_else(application, |path| Guest::Elf(path.into()))
+            let application = || GuestKind::Application(name.unwrap_or("shell").into());
+            name.filter(is_file).map_or_else(application, |path| GuestKind::Elf(path.into()))
         }
     })
 }
@@ -229,7 +231,7 @@ pub(in crate::cli) fn of_devices(
     address: Option<Address>,
     publish: &PublishArgs,
 ) -> anyhow::Result<Launch> {
-    let mut launch = Launch { disk, ..Launch::new(Guest::Booted { root }) };
+    let mut launch = Launch { disk, ..Launch::new(GuestKind::Booted { root }) };
     launch.options.vm.address = address;
     launch.connect("", Network { card, ports: publish.publish.clone(), ..Network::default() })?;
     Ok(launch)

@@ -10,7 +10,7 @@ use lockstep_machine::stock::MAX_CPUS;
 use lockstep_spec::boot::{check_host_name, signal_number};
 use lockstep_spec::mounts::{Directory, FileAccess, WrittenMount};
 use lockstep_spec::options::Options;
-use lockstep_spec::program::{Sysctl, Ulimit, Variable};
+use lockstep_spec::program::{ServiceId, Sysctl, Ulimit, Variable};
 use lockstep_spec::vm::VmSettings;
 
 use super::env_file;
@@ -112,7 +112,7 @@ pub(in crate::cli) struct ProgramArgs {
     file_access: Vec<FileAccess>,
     /// The name of that service.
     #[arg(long, hide = true)]
-    compose_service: Option<String>,
+    compose_service: Option<ServiceId>,
     /// A file of --volume whose copy that service may change.
     #[arg(long, hide = true)]
     writable_file: Vec<String>,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use lockstep_hypervisor::host::control::HostControl;
 use lockstep_hypervisor::units;
 use lockstep_replication::{Method, ReleaseOn};
-use lockstep_spec::launch::MachineLog;
+use lockstep_spec::protection::MachineLog;
 
 /// What the outputs of a VM wait for, if storage nodes keep its log.
 #[derive(Clone, Debug, clap::Args)]

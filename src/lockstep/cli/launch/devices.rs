@@ -15,7 +15,8 @@ use lockstep_hypervisor::net::user::publish::Ports;
 use lockstep_hypervisor::process::raise_descriptor_limit;
 use lockstep_operations::volumes::growth::growing;
 use lockstep_spec::address::Address;
-use lockstep_spec::launch::{Disk, Launch};
+use lockstep_spec::disk::Disk;
+use lockstep_spec::launch::Launch;
 use lockstep_spec::mounts::NamedVolume;
 
 use crate::cli::args::own_cluster::volume_arbiter;

@@ -30,7 +30,9 @@ use lockstep_operations::volumes;
 use lockstep_os::priority::set_realtime_priority;
 use lockstep_os::task;
 use lockstep_spec::boot::Unkept;
-use lockstep_spec::launch::{BootedBy, Card, Disk, Launch};
+use lockstep_spec::card::Card;
+use lockstep_spec::disk::Disk;
+use lockstep_spec::launch::{BootedBy, Launch};
 use lockstep_transport::Service;
 
 use super::background;

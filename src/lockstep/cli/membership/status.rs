@@ -11,7 +11,6 @@ use lockstep_health::{
 };
 use lockstep_hypervisor::output::visible;
 use lockstep_hypervisor::process::runtime;
-use lockstep_spec::launch::Protection;
 use lockstep_spec::protection::Quorum;
 use lockstep_transport::roster::{Kind, Roster};
 use serde::Serialize;
@@ -53,8 +52,8 @@ impl Report {
         let advise = |(name, vm): (&String, &Vm)| {
             let spec = &vm.spec.as_ref().filter(|_| vm.runner().is_some())?.is;
             let next = spec.at_next_boot();
-            let quorum = Quorum::default_for(hosts, next.method, next.disk_spec().as_ref())?;
-            let has_fewer = Protection::of(spec).ok()?.log.is_none_or(|log| log.quorum.nodes() < quorum.nodes());
+            let quorum = Quorum::default_for(hosts, next.method, next.disk_spec())?;
+            let has_fewer = spec.log.is_none_or(|log| log.quorum.nodes() < quorum.nodes());
             (has_fewer && next.guest.is_some()).then(|| format!("lockstep update {name} --log-quorum {quorum}"))
         };
         self.seen.view.vms.iter().filter_map(advise).collect()

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::os::fd::AsRawFd;
 
 use clap::{Args, Command, FromArgMatches};
-use lockstep_spec::LinkKind;
+use lockstep_spec::card::Link;
 use lockstep_spec::launch::{Handover, Launch, Start};
 
 use super::*;
@@ -23,8 +23,8 @@ fn protect(options: &str) -> Vec<String> {
 }
 
 /// The specification after these commands.
-fn after(commands: &[&str]) -> anyhow::Result<Spec> {
-    let mut spec = Spec::default();
+fn after(commands: &[&str]) -> anyhow::Result<VmSpec> {
+    let mut spec = VmSpec::default();
     for command in commands {
         parse::<ProtectArgs>(protect(command))?.amending()?.apply(&mut spec)?;
     }
@@ -70,7 +70,7 @@ fn named_volumes_change_one_by_one_and_are_the_disk() {
         ("--unset volume=/a", Some("chain://b,format=volumes")),
         ("--unset volume", None),
     ] {
-        assert_eq!(after(&[first, update]).unwrap().disk.as_deref(), disk, "{update}");
+        assert_eq!(after(&[first, update]).unwrap().disk.as_ref().map(|disk| disk.spelling()), disk, "{update}");
     }
     assert!(after(&[first, "--disk /d"]).is_err() && after(&["--root /v1 --disk /d", "-v a:/a"]).is_err());
 }
@@ -79,9 +79,9 @@ fn named_volumes_change_one_by_one_and_are_the_disk() {
 fn networks_stay_until_others_are_named() {
     let first = "--root /v1 --network a --network name=b,alias=x --network-alias y";
     let card = |update: &str| after(&[first, update]).unwrap().net.unwrap();
-    assert!(card("--user 7").settings.ends_with(",network=a+y,network=b+x+y"));
-    assert_eq!(Vec::from_iter(card("--network c").membership().unwrap().networks.into_keys()), ["c"]);
-    assert_eq!(card("--network bridge"), lockstep_spec::Card::user());
+    assert!(card("--user 7").membership().unwrap().to_string().ends_with(",network=a+y,network=b+x+y"));
+    assert_eq!(Vec::from_iter(card("--network c").membership().unwrap().networks.keys()), ["c"]);
+    assert_eq!(card("--network bridge"), lockstep_spec::card::Card::user());
     assert!(after(&["--guest idle --network a"]).is_err());
 }
 
@@ -99,7 +99,7 @@ fn a_stock_kernel_gets_checkpoints_and_restarts_and_keeps_its_settings() {
     let first = "--kernel /k --initrd /i --cpus 2 -m 128 -- root=/dev/vda";
     let spec = after(&[first, "--kernel /../k2 --initrd /i", "--cpus 4"]).unwrap();
     let guest = spec.guest.clone().unwrap();
-    assert_eq!(guest.options, ["--kernel=/k2", "--initrd=/i", "--cpus=4"]);
+    assert_eq!(guest.options.words(), ["--kernel=/k2", "--initrd=/i", "--cpus=4"]);
     assert_eq!((spec.method.to_string(), spec.restart_name()), ("checkpoint=on-demand".into(), "on-failure".into()));
     assert_eq!((guest.arguments, spec.memory_mib), (vec!["root=/dev/vda".into()], 128));
     assert!(!after(&["--kernel /k --restart no", "--kernel /k2"]).unwrap().restart);
@@ -142,9 +142,9 @@ fn variables_from_a_pipe_are_in_each_attempt() {
     drop(writer);
     let args: ProtectArgs = parse(protect(&format!("--root /v1 --env-file /dev/fd/{}", reader.as_raw_fd()))).unwrap();
     let amending = args.amending().unwrap();
-    for mut spec in [Spec::default(), Spec::default()] {
+    for mut spec in [VmSpec::default(), VmSpec::default()] {
         amending.apply(&mut spec).unwrap();
-        assert_eq!(spec.guest.unwrap().options, ["--env", "A=1"]);
+        assert_eq!(spec.guest.unwrap().options.words(), ["--env", "A=1"]);
     }
 }
 
@@ -159,7 +159,7 @@ fn the_words_for_another_release_mean_the_same_launch() {
         "--guest /guest.elf",
     ] {
         let spec = after(&[command]).unwrap();
-        let needs_tap = |card: &lockstep_spec::Card| matches!(card.link(), LinkKind::Bridge | LinkKind::Routed(_));
+        let needs_tap = |card: &lockstep_spec::card::Card| matches!(card.link(), Link::Bridge | Link::Routed(_));
         let tap = spec.net.as_ref().is_some_and(needs_tap).then_some("own");
         let handover = Handover { vm: "vm", spec: &spec, tap, start: Start::Boot { shared: Some(Cpu::HIGHEST) } };
         let own = "primary --name vm --arbiter zk://h".split(' ').map(String::from);

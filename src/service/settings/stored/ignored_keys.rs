@@ -9,7 +9,7 @@ use lockstep_hypervisor::files::create_private_directory;
 use lockstep_hypervisor::net::user::membership::Membership;
 use lockstep_operations::orders::Managed;
 use lockstep_operations::protect::Mode;
-use lockstep_spec::launch::Card;
+use lockstep_spec::card::Card;
 use lockstep_spec::options::Options;
 use lockstep_spec::program::Program;
 
@@ -53,11 +53,10 @@ impl Settings<'_> {
         // These two are no keys, so they get no warning. A record that has one of them is not from release 0.4.
         let (alias, record) =
             (numbered_name(project, self.service), view.vms.get(&self.vm).and_then(|vm| vm.spec.as_ref()));
-        let has_alias = |it: Membership| it.networks.values().flatten().any(|known| Some(known) == alias.as_ref());
-        let is_later = record.map(|record| record.is.at_next_boot()).is_some_and(|spec| {
-            let has_no_input = spec.guest.is_some_and(|guest| guest.program().is_ok_and(|it| it.has_no_input));
-            has_no_input || spec.net.and_then(|card| card.membership()).is_some_and(has_alias)
-        });
+        let has_alias = |it: &Membership| it.networks.values().flatten().any(|known| Some(known) == alias.as_ref());
+        let is_later = record
+            .map(|record| record.is.at_next_boot())
+            .is_some_and(|spec| spec.program().has_no_input || spec.membership().is_some_and(has_alias));
         without.launch.options.program.has_no_input = false;
         if let Some(mut membership) = without.launch.card.as_ref().and_then(Card::membership).cloned() {
             let is_written = |name: &String| self.service.networks.values().flatten().any(|written| written == name);

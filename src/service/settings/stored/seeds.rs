@@ -8,7 +8,7 @@ use lockstep_image::bind;
 use lockstep_operations::orders::Managed;
 use lockstep_operations::protect::Mode;
 use lockstep_operations::roots::{files_of, first_difference};
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 use lockstep_spec::mounts::{Mount, WrittenMount};
 use lockstep_spec::program::Program;
 use lockstep_spec::root_files::add_host_files;
@@ -24,12 +24,12 @@ fn seeds_of(program: &Program) -> anyhow::Result<Vec<WrittenMount>> {
 }
 
 impl Settings<'_> {
-    fn next_record(&self, managed: &Managed) -> anyhow::Result<Option<Spec>> {
+    fn next_record(&self, managed: &Managed) -> anyhow::Result<Option<VmSpec>> {
         Ok(managed.view()?.vms.get(&self.vm).and_then(|vm| Some(vm.spec.as_ref()?.is.at_next_boot())))
     }
 
     /// Whether its image would have the files of the `old` one, except at these places.
-    async fn has_files_of(&self, managed: &Managed, old: &Spec, places: &[PathBuf]) -> anyhow::Result<bool> {
+    async fn has_files_of(&self, managed: &Managed, old: &VmSpec, places: &[PathBuf]) -> anyhow::Result<bool> {
         let program = &self.launch.options.program;
         let mounts = program.mounts()?;
         if self.assembled.is_none() {
@@ -55,7 +55,7 @@ impl Settings<'_> {
             |name: &String| project.volumes.values().any(|it| it.name == *name && it.initial_contents.is_some());
         let seeded =
             Vec::from_iter(self.launch.options.program.mounts()?.named.into_iter().filter(|it| has_seed(&it.name)));
-        let mut seeds = guest.program().and_then(|program| seeds_of(&program)).unwrap_or_default();
+        let mut seeds = seeds_of(guest.program()).unwrap_or_default();
         seeds.retain(|seed| seeded.iter().any(|volume| volume.directory == seed.mount().place()));
         let places = match self.assembled {
             Some(_) => Vec::from_iter(seeded.iter().map(|volume| Path::new(VOLUMES).join(&volume.name))),

@@ -1,7 +1,7 @@
 //! An operator removes a VM and creates it again, while one of its hosts is away.
 
 use lockstep_cluster::state::Versioned;
-use lockstep_spec::Spec;
+use lockstep_spec::VmSpec;
 
 use super::{InjectedBug, Machine, Part, Proc, World};
 
@@ -32,7 +32,10 @@ impl World {
         self.removed.version += 1;
         view.removed = Some(self.removed.clone());
         let first = view.first_records(name, None);
-        let spec = Spec { disk: Some(format!("/new{}", self.round)), ..old.spec.unwrap().is.at_next_boot() };
+        let spec = VmSpec {
+            disk: Some(format!("/new{}", self.round).parse().unwrap()),
+            ..old.spec.unwrap().is.at_next_boot()
+        };
         let machine = self.machines.get_mut(name).unwrap();
         machine.vm.spec = Some(Versioned { is: spec, version: 0 });
         machine.vm.placement = first.clone().map(|first| Versioned { is: first.placement, version: 0 });

@@ -9,7 +9,7 @@ use lockstep_hypervisor::net::spec::{Backend, NetSpec, SpecError, name_servers};
 use lockstep_hypervisor::net::user::membership::{Membership, Networks};
 use serde::{Deserialize, Serialize};
 
-use super::encoding;
+use crate::as_text;
 
 /// The router of every guest with a routed address. It has the same addresses on all hosts, so a guest that has moved
 /// need not look for it again.
@@ -21,7 +21,7 @@ pub enum Link {
     /// User-mode networking.
     User,
     /// The same, as a member of networks between VMs.
-    Member(#[serde(with = "encoding::text")] Membership),
+    Member(#[serde(with = "as_text::one")] Membership),
     /// This TAP device.
     Tap(String),
     /// This stream socket.
@@ -42,7 +42,7 @@ enum Address {
 /// A network card.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Card {
-    pub(super) link: Link,
+    pub(crate) link: Link,
     mac: Option<[u8; 6]>,
     /// With user-mode networking, the address and the gateway follow from the link.
     address: Option<Address>,
@@ -51,11 +51,12 @@ pub struct Card {
     offloads: bool,
     name_servers: Vec<IpAddr>,
     /// The settings as they were written. Records are compared as text, so another spelling would boot a VM anew.
-    pub(super) spelling: String,
+    pub(crate) spelling: String,
 }
 
 impl Card {
-    fn plain(link: Link) -> Self {
+    /// A card with this link, and no other settings.
+    pub fn plain(link: Link) -> Self {
         let (mac, address, gateway, mtu, name_servers, spelling) = Default::default();
         Card { link, mac, address, gateway, mtu, offloads: true, name_servers, spelling }
     }
@@ -93,7 +94,7 @@ impl Card {
     }
 
     /// A card with this link, and the other settings of `--net`.
-    pub(super) fn with_settings(link: Link, settings: &str) -> Result<Self, SpecError> {
+    pub(crate) fn with_settings(link: Link, settings: &str) -> Result<Self, SpecError> {
         // Any device allows the same settings.
         let word = if link == Link::User { "user" } else { "tap=any" };
         let card: Card = if settings.is_empty() { word.parse() } else { format!("{word},{settings}").parse() }?;
@@ -123,6 +124,16 @@ impl Card {
         let card = Card::with_settings(link, &words.join(","))?;
         ensure!(card.membership().is_none(), "use --network NAME to join a network");
         Ok(card)
+    }
+
+    /// What it is connected to.
+    pub fn link(&self) -> &Link {
+        &self.link
+    }
+
+    /// The same link without the guest's settings, for a replica that boots nothing.
+    pub(crate) fn without_settings(&self) -> Self {
+        if self.membership().is_some() { Card::user() } else { Card::plain(self.link.clone()) }
     }
 
     /// Its place in networks between VMs.

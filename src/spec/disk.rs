@@ -1,4 +1,4 @@
-//! The disk of a launch.
+//! The disk of a VM.
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -6,7 +6,7 @@ use std::str::FromStr;
 use lockstep_hypervisor::disk::spec::{DiskSpec, DiskSpecError};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::encoding::text;
+use crate::as_text;
 use crate::mounts::NamedVolume;
 
 /// A disk.
@@ -42,6 +42,8 @@ impl Disk {
     }
 }
 
+impl Eq for Disk {}
+
 impl FromStr for Disk {
     type Err = DiskSpecError;
 
@@ -58,7 +60,7 @@ impl Serialize for Disk {
 
 impl<'a> Deserialize<'a> for Disk {
     fn deserialize<D: Deserializer<'a>>(from: D) -> Result<Self, D::Error> {
-        text::deserialize(from)
+        as_text::one::deserialize(from)
     }
 }
 
