@@ -35,7 +35,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.vm }} has no backup, or would not survive the loss of its host. See `lockstep vms`."
+          summary: "{{ $labels.vm }} has no standby, or would not survive the loss of its host. See `lockstep vms`."
 
       - alert: LockstepVmInSafeMode
         expr: max by (vm) (lockstep_vm_safe_mode)

@@ -91,7 +91,7 @@ impl Needs {
                 }
                 spec.guest.iter().chain(&spec.at_next_boot().guest).for_each(|it| self.add_guest(it, &user));
             }
-            self.add_roots(vm.sides.iter().filter_map(|replica| replica.image), &user);
+            self.add_roots(vm.replicas.iter().filter_map(|replica| replica.image), &user);
         }
         Ok(())
     }

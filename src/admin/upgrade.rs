@@ -1,4 +1,4 @@
-//! Replaces the processes that outlive a restart of the hosts' units: storage nodes, backups and primaries.
+//! Replaces the processes that outlive a restart of the hosts' units: storage nodes, standbys and primaries.
 //!
 //! A process is outdated if its host's agent has another version. One is replaced at a time, and only in a healthy
 //! cluster. Each step follows from the cluster's state, so the command can be interrupted and repeated.
@@ -17,7 +17,7 @@ use lockstep_arbiter::uri::OWN_CLUSTER;
 use lockstep_cluster::records::Replica;
 use lockstep_cluster::scheduling::filter::{Fitting, Wanted};
 use lockstep_cluster::scheduling::times::{Times, boots};
-use lockstep_cluster::state::reader::look_through;
+use lockstep_cluster::state::reader::read_current_over;
 use lockstep_cluster::state::{Condition, View};
 use lockstep_health::{Finding, Observation, Problem, Severity, Subject, assess, kernels, observe, versions};
 use lockstep_hypervisor::console_port::wire::Command;
@@ -94,7 +94,7 @@ impl Upgrade {
         // The observation in which the effect appears may be partly from before it.
         let mut had_effect = false;
         loop {
-            let view = look_through(sessions).await.map(Arc::new).map_err(|error| format!("{error:#}"));
+            let view = read_current_over(sessions).await.map(Arc::new).map_err(|error| format!("{error:#}"));
             let seen = observe(sessions, view).await;
             let trouble = dangers(&seen, self.failed.as_deref());
             if had_effect && trouble.is_empty() {
@@ -150,31 +150,34 @@ impl Upgrade {
         self.settle(STEP_TIMEOUT, is_current).await
     }
 
-    async fn set_backups(&mut self, name: &str, backups: u32) -> anyhow::Result<()> {
+    async fn set_standbys(&mut self, name: &str, standbys: u32) -> anyhow::Result<()> {
         let write = async |managed: &Managed| {
             let spec = managed.specified(name)?.0;
-            Ok(managed.writer.specify(name, (&VmSpec { backups, ..spec.is }, Some(spec.version)), None).await?)
+            Ok(managed.writer.specify(name, (&VmSpec { standbys, ..spec.is }, Some(spec.version)), None).await?)
         };
         self.managed.write(write).await?;
-        let wanted = if backups > 0 { Condition::Protected } else { Condition::Unprotected };
+        let wanted = if standbys > 0 { Condition::Protected } else { Condition::Unprotected };
         let is_done = async |seen: &Observation| {
-            seen.view.vms.get(name).is_none_or(|vm| vm.condition() == wanted && vm.sides.len() == 1 + backups as usize)
+            seen.view
+                .vms
+                .get(name)
+                .is_none_or(|vm| vm.condition() == wanted && vm.replicas.len() == 1 + standbys as usize)
         };
         self.settle(STEP_TIMEOUT, is_done).await
     }
 
-    /// Replaces the replicas of a protected VM. `keeps_backup`: the old primary is not about to be removed anyway.
-    async fn replace_pair(&mut self, name: &str, keeps_backup: bool) -> anyhow::Result<()> {
+    /// Replaces the replicas of a protected VM. `keeps_standby`: the old primary is not about to be removed anyway.
+    async fn replace_pair(&mut self, name: &str, keeps_standby: bool) -> anyhow::Result<()> {
         for _ in 0..MAX_STEPS {
             let view = self.seen.view.clone();
             let Some((vm, primary)) = view.vms.get(name).and_then(|vm| Some((vm, vm.runner()?))) else { return Ok(()) };
-            let backup = vm.backups().next().with_context(|| format!("`{name}` has no backup"))?;
-            let (asked, command, what) = match (is_outdated(&view, primary), is_outdated(&view, backup)) {
-                (_, true) if keeps_backup => (backup, Command::Leave, "replacing its backup on"),
+            let standby = vm.standbys().next().with_context(|| format!("`{name}` has no standby"))?;
+            let (asked, command, what) = match (is_outdated(&view, primary), is_outdated(&view, standby)) {
+                (_, true) if keeps_standby => (standby, Command::Leave, "replacing its standby on"),
                 (true, _) => (primary, Command::Switch, "switching to"),
                 (false, _) => return Ok(()),
             };
-            print(&format!("{name}: {what} {}\n", backup.host))?;
+            print(&format!("{name}: {what} {}\n", standby.host))?;
             Ports::of(&asked.vm, std::slice::from_ref(&asked.control))
                 .ask(command, SWITCH_PATIENCE)
                 .await
@@ -191,7 +194,7 @@ impl Upgrade {
     /// Returns what the operator must do, if the VM cannot be upgraded while it runs.
     async fn replace_vm(&mut self, name: &str) -> anyhow::Result<Option<String>> {
         let view = self.seen.view.clone();
-        let outdated = view.vms.get(name).filter(|vm| vm.sides.iter().any(|replica| is_outdated(&view, replica)));
+        let outdated = view.vms.get(name).filter(|vm| vm.replicas.iter().any(|replica| is_outdated(&view, replica)));
         if outdated.is_some_and(boots) {
             return Ok(Some(format!("`{name}` waits to boot in an old process (lockstep restart {name})")));
         }
@@ -199,17 +202,17 @@ impl Upgrade {
         let Some(spec) = vm.spec.as_ref().map(|spec| &spec.is) else {
             return Ok(Some(format!("`{name}` was started by hand (see docs/guide/upgrading.md)")));
         };
-        if spec.backups > 0 {
+        if spec.standbys > 0 {
             return self.replace_pair(name, true).await.map(|()| None);
         }
         let wanted = Wanted { vm: name, spec, other: Some(&runner.host) };
         if (Fitting { view: &view, times: &Times::default() }).choose(&wanted, None).is_err() {
             return Ok(Some(format!("no other host can take `{name}` (lockstep restart {name})")));
         }
-        print(&format!("{name}: adding a backup for a while. If this is interrupted: lockstep unprotect {name}\n"))?;
-        self.set_backups(name, 1).await?;
+        print(&format!("{name}: adding a standby for a while. If this is interrupted: lockstep unprotect {name}\n"))?;
+        self.set_standbys(name, 1).await?;
         self.replace_pair(name, false).await?;
-        self.set_backups(name, 0).await.map(|()| None)
+        self.set_standbys(name, 0).await.map(|()| None)
     }
 
     async fn run(&mut self, restarts_ports: bool) -> anyhow::Result<()> {

@@ -1,5 +1,5 @@
 //! Keeps what each member's processor and release can run at the arbiters. A guest that boots while a host is down must
-//! get nothing which that host lacks, or it could never be its backup.
+//! get nothing which that host lacks, or it could never be its standby.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

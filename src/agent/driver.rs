@@ -32,11 +32,11 @@ use super::slow_hosts::SlowHosts;
 use super::state_machine::{Agent, Departure, Input};
 use super::taken_ports::TakenPorts;
 
-/// Time between two looks when nothing changes.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Time between two polls when nothing changes.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The same when nothing has changed for [`CALM_AFTER`], which is longer than an agent waits before it heals a VM.
-const CALM_LOOK_EVERY: Duration = Duration::from_millis(400);
+const CALM_POLL_INTERVAL: Duration = Duration::from_millis(400);
 const CALM_AFTER: Duration = Duration::from_secs(8);
 
 /// The port of a host's storage node.
@@ -155,13 +155,13 @@ impl Driver {
                 && lan::wanted(self.view.vms.values()).is_empty();
             tokio::select! {
                 changed = self.views.changed() => if changed.is_err() { break },
-                () = pulse.tick(if is_calm { CALM_LOOK_EVERY } else { LOOK_EVERY }) => {}
+                () = pulse.tick(if is_calm { CALM_POLL_INTERVAL } else { POLL_INTERVAL }) => {}
                 _ = self.ended.recv() => changed_at = Instant::now(),
                 Some(outcome) = self.outcomes.1.recv() => self.feed(outcome).await?,
                 word = wait.notice() => note!("{word}"),
             }
-            let look = self.look().await;
-            self.feed(Input::Look(look)).await?;
+            let poll = self.poll().await;
+            self.feed(Input::Sample(poll)).await?;
         }
         Ok(())
     }

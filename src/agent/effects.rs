@@ -158,7 +158,7 @@ async fn ask(request: Request) -> Input {
         Demand::Leave => Command::Leave,
         Demand::Switch => Command::Switch,
     };
-    let answer = match Port::of(&request.vm, &request.control).command(command, request.demand.patience()).await {
+    let answer = match Port::of(&request.vm, &request.control).command(command, request.demand.timeout()).await {
         Ok(answer) if answer.accepted => Ok(answer.text),
         Ok(refusal) => Err(refusal.text),
         Err(error) => Err(error.to_string()),

@@ -67,7 +67,7 @@ fn version(path: &Path) -> Option<Version> {
 pub(super) struct Images {
     checked: CheckedRoots,
     searches: BTreeMap<Need, Search>,
-    /// The images that were needed at the last look.
+    /// The images that were needed at the last poll.
     needed: watch::Sender<BTreeSet<RootId>>,
     space: AgentSpace,
     snapshots: Upkeep,
@@ -127,7 +127,7 @@ impl Images {
     }
 
     /// Begins to fetch the images that VMs have, will boot with or may go back to, and lets the others give way.
-    pub(super) fn look(&mut self, view: &View) {
+    pub(super) fn poll(&mut self, view: &View) {
         let mut needs = BTreeSet::<Need>::new();
         for vm in view.vms.values() {
             let Some(spec) = vm.spec.as_ref().map(|spec| &spec.is) else { continue };
@@ -136,7 +136,7 @@ impl Images {
             for guest in spec.guest.iter().chain(&next).chain(&previous) {
                 needs.extend(guest.image.as_ref().map(|image| Need { id: image.id, file: own_file(Some(guest)) }));
             }
-            let running = vm.sides.iter().filter_map(|replica| replica.image);
+            let running = vm.replicas.iter().filter_map(|replica| replica.image);
             needs.extend(running.map(|id| Need::of_replica(id, spec.guest.as_ref())));
         }
         let of_snapshots = self.snapshots.images();
@@ -195,7 +195,7 @@ impl Images {
         let (file, specified) = (own_file(guest), guest.and_then(|guest| guest.image.as_ref()).map(|image| image.id));
         let id = match origin {
             Origin::Primary { channel } => vm
-                .sides
+                .replicas
                 .iter()
                 .find(|replica| replica.channel == *channel)
                 .and_then(|replica| replica.image)

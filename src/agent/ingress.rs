@@ -106,7 +106,7 @@ impl Ingress {
             }
         };
         let Published { entry, consoles, open } = self.vms.entry(name.into()).or_insert(published);
-        let now: Vec<String> = vm.sides.iter().map(|replica| replica.control.clone()).collect();
+        let now: Vec<String> = vm.replicas.iter().map(|replica| replica.control.clone()).collect();
         consoles.send_if_modified(|before| std::mem::replace(before, now) != *before);
         let (address, mut closed) = (spec.address(), BTreeMap::new());
         for ports in &spec.publish {

@@ -19,7 +19,7 @@ use lockstep_transport::timer::Pulse;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
-/// Time between two beats of the agent's thread, and between two looks at them.
+/// Time between two beats of the agent's thread, and between two polls at them.
 const BEAT: Duration = Duration::from_millis(400);
 /// An agent is stuck after this many looks without a beat. Looks are counted, not timed, because a process that was
 /// suspended has missed both.

@@ -82,7 +82,7 @@ struct Entry {
     vm: String,
     number: u64,
     boot: Option<u64>,
-    /// The logging channel of its primary; empty for a process that is no backup.
+    /// The logging channel of its primary; empty for a process that is no standby.
     primary: String,
     process: Process,
     /// The TAP device that was created for it.
@@ -102,7 +102,7 @@ pub struct Order {
     pub number: u64,
     /// The placement's `boot` value.
     pub boot: Option<u64>,
-    /// The logging channel of its primary; empty for a process that is no backup.
+    /// The logging channel of its primary; empty for a process that is no standby.
     pub primary: String,
     /// The TAP device that was created for it.
     pub tap: Option<String>,
@@ -280,7 +280,7 @@ impl ProcessTable {
     }
 
     /// Checks which processes run. Returns the VMs whose processes have ended since the last call.
-    pub async fn look(&mut self) -> Vec<String> {
+    pub async fn poll(&mut self) -> Vec<String> {
         let mut ended = Vec::new();
         let gone = |entry: &Entry| entry.end.is_none() && !entry.process.runs_here();
         let report: BTreeMap<String, Option<ExitReport>> = self
@@ -349,7 +349,7 @@ impl ProcessTable {
         let made = DirBuilder::new().recursive(true).mode(0o700).create(&own);
         let given = made.and_then(|()| chown(&own, user, None));
         match given {
-            // A backup needs no file, and this host may be the only one that is left for it.
+            // A standby needs no file, and this host may be the only one that is left for it.
             Err(error) if error.kind() == StorageFull && !primary.is_empty() => {
                 note!("`{vm}`: its output and its end are not recorded here: {}: {error}", own.display());
             }
@@ -488,7 +488,7 @@ mod tests {
         }
         assert_eq!(process.zombie_status().and_then(|status| status.code()), Some(101));
         ended.recv().await.unwrap();
-        assert_eq!(table.look().await, ["vm"]);
+        assert_eq!(table.poll().await, ["vm"]);
         let text = format!("the process has ended (exit status: 101); see {}", table.log("vm").display());
         assert_eq!(table.entries["vm"].end, Some(ExitReport::failure(text)));
         assert!(std::fs::read_to_string(table.log("vm")).unwrap().contains("no-such-option"));

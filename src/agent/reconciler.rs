@@ -21,7 +21,7 @@ pub struct Started {
     pub number: u64,
     /// The placement's `boot` value.
     pub boot: Option<u64>,
-    /// The logging channel of its primary; empty for a process that is no backup.
+    /// The logging channel of its primary; empty for a process that is no standby.
     pub primary: String,
     /// Its process ID.
     pub pid: u32,
@@ -118,7 +118,7 @@ pub enum Origin {
         /// This generation.
         after: u64,
     },
-    /// It is a backup of the replica with this logging channel.
+    /// It is a standby of the replica with this logging channel.
     Primary {
         /// The channel's address.
         channel: String,
@@ -166,13 +166,13 @@ pub enum What {
 }
 
 /// The replicas of a VM on this host.
-fn sides_here<'a>(vm: &'a Vm, me: &str) -> impl Iterator<Item = &'a Replica> {
-    vm.sides.iter().filter(move |replica| replica.host == me)
+fn replicas_here<'a>(vm: &'a Vm, me: &str) -> impl Iterator<Item = &'a Replica> {
+    vm.replicas.iter().filter(move |replica| replica.host == me)
 }
 
 /// Whether a replica that does not answer can be killed without loss. There are two cases. The replica can never run
 /// the VM again. Or it had found no primary when it last reported, and another replica runs the VM without it. In the
-/// second case it may have become a real backup since; but then the replica that runs the VM has won the next
+/// second case it may have become a real standby since; but then the replica that runs the VM has won the next
 /// generation by now, or would still list it as its peer.
 fn is_of_no_use(vm: &Vm, replica: &Replica) -> bool {
     let elsewhere =
@@ -188,7 +188,7 @@ fn has_lost(vm: &Vm, replica: &Replica) -> bool {
 /// The replicas of removed VMs on host `me`, which was away during the removal. One without a peer would never notice.
 pub(super) fn orphans<'a>(view: &'a View, me: &'a str, here: &'a Here) -> impl Iterator<Item = &'a Replica> {
     // Those without a generation can be told only by the placement that they were started for.
-    let unused = view.vms.iter().filter(|(name, _)| view.is_unused(name)).flat_map(|(_, vm)| &vm.sides);
+    let unused = view.vms.iter().filter(|(name, _)| view.is_unused(name)).flat_map(|(_, vm)| &vm.replicas);
     let waiting =
         unused.filter(|replica| was_started_below(view.floor_of(&replica.vm), here.get(&replica.vm), replica));
     view.orphans.iter().chain(waiting).filter(move |replica| replica.host == me)
@@ -199,9 +199,9 @@ fn was_started_below(floor: Option<u64>, started: Option<&Started>, replica: &Re
     started.is_some_and(|started| started.pid == replica.process.pid && started.boot.is_some() && started.boot < floor)
 }
 
-/// The replica from which a new backup gets the VM's state.
+/// The replica from which a new standby gets the VM's state.
 fn source(vm: &Vm) -> Option<&Replica> {
-    let booting = || vm.sides.iter().find(|replica| boots(vm) && replica.role == Role::Waiting);
+    let booting = || vm.replicas.iter().find(|replica| boots(vm) && replica.role == Role::Waiting);
     vm.runner().or_else(booting)
 }
 
@@ -217,7 +217,7 @@ pub fn reconcile(view: &View, me: &str, here: &Here, times: &Times) -> (Vec<Acti
         let floor = view.floor_of(name).filter(|floor| placement.is.boot >= Some(*floor));
         let case = Case { me, vm, spec: &spec.is, placement: &placement.is, started, floor };
         let mut add = |what| actions.push(Action { vm: name.clone(), version: placement.version, what });
-        for replica in sides_here(vm, me).filter(|replica| case.is_to_leave(replica)) {
+        for replica in replicas_here(vm, me).filter(|replica| case.is_to_leave(replica)) {
             let pid = replica.process.pid;
             leaving.push((name.clone(), pid));
             if times.is_overdue(name, pid) && is_of_no_use(vm, replica) {
@@ -245,7 +245,7 @@ pub fn reconcile(view: &View, me: &str, here: &Here, times: &Times) -> (Vec<Acti
     (actions, leaving)
 }
 
-/// The primary on host `me` that may be waiting for its first backup, and is to start its guest without one.
+/// The primary on host `me` that may be waiting for its first standby, and is to start its guest without one.
 pub(crate) fn waits_in_vain<'a>(vm: &'a Vm, me: &str) -> Option<&'a Replica> {
     let (spec, placement) = (&vm.spec.as_ref()?.is, &vm.placement.as_ref()?.is);
     // It will be replaced by one with the new settings.
@@ -257,7 +257,7 @@ pub(crate) fn waits_in_vain<'a>(vm: &'a Vm, me: &str) -> Option<&'a Replica> {
         Role::Unprotected => placement.boot.is_some_and(|after| replica.generation == after + 1),
         Role::Primary | Role::Backup | Role::Retired => false,
     };
-    sides_here(vm, me).find(may_wait).filter(|_| is_due && !is_outdated && boots_alone(vm))
+    replicas_here(vm, me).find(may_wait).filter(|_| is_due && !is_outdated && boots_alone(vm))
 }
 
 /// The VMs that have a process on this host, with their memory in MiB. For its own host, the agent's data is newer than
@@ -266,7 +266,7 @@ fn processes_here<'a>(view: &'a View, me: &str, here: &Here) -> BTreeMap<&'a str
     let mut there = BTreeMap::new();
     for (name, vm) in &view.vms {
         let runs = here.get(name).is_some_and(|started| started.state == Process::Runs);
-        let replica = sides_here(vm, me).next();
+        let replica = replicas_here(vm, me).next();
         if runs || replica.is_some() {
             let reported = replica.and_then(|replica| replica.memory_mib);
             let wanted = vm.spec.as_ref().map(|spec| spec.is.memory_mib);
@@ -313,7 +313,7 @@ impl Case<'_> {
     /// Whether a process of the VM is on this host.
     fn is_here(&self) -> bool {
         self.started.is_some_and(|started| started.state == Process::Runs)
-            || sides_here(self.vm, self.me).next().is_some()
+            || replicas_here(self.vm, self.me).next().is_some()
     }
 
     /// Whether a replica on this host is no longer needed. It is only asked to leave: it refuses if it is needed after
@@ -323,7 +323,7 @@ impl Case<'_> {
             return false;
         }
         match replica.role {
-            // It waits for its first backup, but it is not the one that is to boot the guest, or nothing is to be
+            // It waits for its first standby, but it is not the one that is to boot the guest, or nothing is to be
             // booted any more.
             Role::Waiting if replica.state == Phase::Waiting => {
                 !self.is_mine(&self.placement.primary) || self.is_over()
@@ -339,10 +339,10 @@ impl Case<'_> {
                             && started.primary != source.channel
                     })
                 });
-                !self.is_mine(&self.placement.backup) || self.is_over() || moved
+                !self.is_mine(&self.placement.standby) || self.is_over() || moved
             }
             Role::Backup => {
-                let has_part = self.is_mine(&self.placement.primary) || self.is_mine(&self.placement.backup);
+                let has_part = self.is_mine(&self.placement.primary) || self.is_mine(&self.placement.standby);
                 !has_part && !self.is_needed_still(replica)
             }
             // It may have lost to another replica without knowing it yet, or it may be the one that will run the VM.
@@ -354,17 +354,18 @@ impl Case<'_> {
 
     /// Whether no more replicas of the VM are to be started.
     fn is_over(&self) -> bool {
-        self.placement.asked || self.placement.ended.is_some() || self.spec.backups == 0 && self.vm.runner().is_some()
+        self.placement.asked || self.placement.ended.is_some() || self.spec.standbys == 0 && self.vm.runner().is_some()
     }
 
-    /// Whether this backup still protects the VM, because the one that is to replace it has not appeared yet.
+    /// Whether this standby still protects the VM, because the one that is to replace it has not appeared yet.
     fn is_needed_still(&self, replica: &Replica) -> bool {
         let protects = self
             .vm
             .runner()
             .is_some_and(|runner| runner.role == Role::Primary && runner.peer.as_deref() == Some(&replica.host));
-        let successor = self.placement.backup.as_ref();
-        protects && successor.is_some_and(|successor| !self.vm.sides.iter().any(|replica| replica.host == *successor))
+        let successor = self.placement.standby.as_ref();
+        protects
+            && successor.is_some_and(|successor| !self.vm.replicas.iter().any(|replica| replica.host == *successor))
     }
 
     fn start(&self) -> Option<What> {
@@ -380,7 +381,7 @@ impl Case<'_> {
 
     /// Where a replica on this host is to get the guest from; `None` if there is to be none.
     fn origin(&self) -> Option<Origin> {
-        if self.is_mine(&self.placement.backup) {
+        if self.is_mine(&self.placement.standby) {
             return Some(Origin::Primary { channel: source(self.vm)?.channel.clone() });
         }
         if !self.is_mine(&self.placement.primary) || self.vm.runner().is_some() {
@@ -403,7 +404,7 @@ pub(crate) fn host_record(view: &View, me: &str, here: &Here, before: &Host) -> 
     }
     let there = processes_here(view, me, here);
     host.used_mib = there.values().sum();
-    host.sides = there.keys().map(|name| (*name).to_owned()).collect();
+    host.replicas = there.keys().map(|name| (*name).to_owned()).collect();
     for (name, vm) in &view.vms {
         let started = here.get(name);
         let Some(placement) = vm.placement.as_ref().map(|placement| &placement.is) else { continue };

@@ -1,7 +1,7 @@
-//! What a replica of an agent does at a signal. Only Ctrl-C stops its VM, and SIGUSR2 ends the wait for its first backup.
+//! What a replica of an agent does at a signal. Only Ctrl-C stops its VM, and SIGUSR2 ends the wait for its first standby.
 //! The others come from a host that shuts down.
 //!
-//! If a backup or a machine log has the VM, the replica ends as if it were killed. Otherwise the guest's memory is about
+//! If a standby or a machine log has the VM, the replica ends as if it were killed. Otherwise the guest's memory is about
 //! to be lost, so its programs first get their stop signal and their time.
 
 use std::fs::File;
@@ -22,7 +22,7 @@ use nix::sys::signal::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// Tells a primary to start its guest without a backup. Replicas up to release 0.6 do not catch it.
+/// Tells a primary to start its guest without a standby. Replicas up to release 0.6 do not catch it.
 pub(super) const START_ALONE: Signal = Signal::SIGUSR2;
 /// The longest time that programs get.
 pub(super) const MAX_GRACE: Duration = Duration::from_secs(300);
@@ -54,7 +54,7 @@ impl ManagedReplica {
                 signals.recv().await;
                 self.control.start_alone();
             }
-            Err(error) => note!("cannot catch {START_ALONE}, so a wait for the first backup cannot be ended: {error}"),
+            Err(error) => note!("cannot catch {START_ALONE}, so a wait for the first standby cannot be ended: {error}"),
         }
     }
 
@@ -82,7 +82,7 @@ impl ManagedReplica {
         let lock = std::env::var_os(LOCK_VARIABLE).and_then(|path| File::open(path).ok());
         // It is held until the process ends.
         std::mem::forget(lock.inspect(|lock| _ = lock.lock_shared()));
-        note!("signal {}: the guest has neither a backup nor a log, and is asked to end", kind.as_raw_value());
+        note!("signal {}: the guest has neither a standby nor a log, and is asked to end", kind.as_raw_value());
         self.control.shut_down();
         let asked_at = Instant::now();
         let grace = timeout(LAST_READ_TIMEOUT, self.read_grace(&mut None)).await.ok().flatten().unwrap_or(grace);

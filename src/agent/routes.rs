@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use super::plug;
 
 /// How long the command may take.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// The first pause after a failure. It doubles, up to the next.
 const RETRY: Duration = Duration::from_millis(250);
 /// Time between two commands that succeed. The repetition corrects a late command of the VM's previous host.
@@ -128,13 +128,13 @@ impl Route {
         command.env("LOCKSTEP_VM", &self.vm).env("LOCKSTEP_HOST", &self.host);
         command.env("LOCKSTEP_GENERATION", generation.to_string());
         let mut child = command.spawn().context("cannot start --route-command")?;
-        let status = timeout(PATIENCE, child.wait()).await;
+        let status = timeout(TIMEOUT, child.wait()).await;
         if let Some(group) = child.id() {
             // It must not take effect after a later one.
             let _ = killpg(Pid::from_raw(group as i32), Signal::SIGKILL);
         }
         let what = format!("--route-command for {} ({action})", self.address);
-        let status = status.ok().with_context(|| format!("{what} took longer than {} s", PATIENCE.as_secs()))??;
+        let status = status.ok().with_context(|| format!("{what} took longer than {} s", TIMEOUT.as_secs()))??;
         ensure!(status.success(), "{what} has failed with {status}");
         Ok(())
     }

@@ -88,6 +88,6 @@ pub async fn run_with_space(
     if let Some(shutdown) = shutdown {
         shutdown.await_others().await;
     }
-    agent.processes.look().await;
+    agent.processes.poll().await;
     Ok(agent.processes.running())
 }

@@ -2,7 +2,7 @@
 //!
 //! | stage | the agent |
 //! | --- | --- |
-//! | [`Stage::Vms`] | switches its primaries to hosts that stay, lets its backups leave, and [ends the rest](super::replica_signals) |
+//! | [`Stage::Vms`] | switches its primaries to hosts that stay, lets its standbys leave, and [ends the rest](super::replica_signals) |
 //! | [`Stage::Storage`] | waits until no host is at the first stage, and takes its storage node out of [some chains](chains) |
 //! | without a record | waits until no host is at any stage |
 //!

@@ -9,7 +9,7 @@ use lockstep_os::task;
 use lockstep_store::catalogue::Known;
 use tokio::task::JoinHandle;
 
-/// The least time between two looks at the catalogue.
+/// The least time between two polls at the catalogue.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Follows the catalogue until this is dropped.

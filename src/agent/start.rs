@@ -126,7 +126,7 @@ fn candidate_ports(
     vm: &str,
     view: &View,
 ) -> impl Iterator<Item = u16> {
-    let others = view.vms.values().flat_map(|it| &it.sides).filter(|replica| replica.vm != vm);
+    let others = view.vms.values().flat_map(|it| &it.replicas).filter(|replica| replica.vm != vm);
     let recorded = BTreeSet::from_iter(others.map(|replica| replica.control.clone()));
     let (earlier, later): (Vec<u16>, Vec<u16>) = range.partition(|port| *port <= after);
     later.into_iter().chain(earlier).filter(move |port| !recorded.contains(&address(*port)))
@@ -143,7 +143,7 @@ mod tests {
         let mut view = View::default();
         for (vm, control) in [("other", "here:7800"), ("other", "there:7801"), ("own", "here:7802")] {
             let replica = Replica { vm: vm.into(), control: control.into(), ..Replica::default() };
-            view.vms.entry(vm.into()).or_default().sides.push(replica);
+            view.vms.entry(vm.into()).or_default().replicas.push(replica);
         }
         let ports = candidate_ports(7800..=7803, 7802, |port| format!("here:{port}"), "own", &view);
         assert_eq!(Vec::from_iter(ports), [7803, 7801, 7802]);

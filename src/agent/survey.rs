@@ -11,22 +11,22 @@ use lockstep_store::space;
 
 use super::driver::{Driver, STORE_PORT};
 use super::process_table::ProcessTableError;
-use super::state_machine::{Health, Look, Stage, Survey};
+use super::state_machine::{Health, Sample, Stage, Survey};
 use super::taken_ports::summary;
 use super::{ingress, plug};
 
 impl Driver {
-    pub(super) async fn look(&mut self) -> Look {
+    pub(super) async fn poll(&mut self) -> Sample {
         // Until it has a record, another agent may be in charge of this host.
         if self.presence.is_some() && self.agent.stage() != Some(Stage::Storage) {
             self.keep_storage_node();
         }
-        for vm in self.processes.look().await {
+        for vm in self.processes.poll().await {
             if let Some((_, text)) = self.processes.here().get(&vm).and_then(|started| started.state.end()) {
                 note!("the process of `{vm}` has ended: {text}");
             }
             // A replica that has got as far as its record has checked its image.
-            if let Some(vm) = self.view.vms.get(&vm).filter(|vm| vm.sides.iter().all(|it| it.host != self.me())) {
+            if let Some(vm) = self.view.vms.get(&vm).filter(|vm| vm.replicas.iter().all(|it| it.host != self.me())) {
                 self.images.recheck(vm);
             }
         }
@@ -36,7 +36,7 @@ impl Driver {
             self.processes.forget(&vm);
         }
         let cluster = latest.map(|seen| Seen { view: without_ended(seen.view, &self.settings.host), ..seen });
-        Look {
+        Sample {
             cluster: cluster.map_err(|error| error.to_string()),
             uplink: self.settings.uplink.as_deref().map(plug::has_carrier),
             runs_replicas: !running.is_empty(),
@@ -57,10 +57,10 @@ impl Driver {
             let kept = self.processes.keep_ingress(self.settings.arbiter.with_password());
             self.report("the published ports", kept);
         }
-        self.images.look(&view);
+        self.images.poll(&view);
         let ports =
             || ingress::published(&view).flat_map(|(.., spec)| &spec.publish).map(|it| it.to_string()).collect();
-        let tried = self.taken_ports.look(ports);
+        let tried = self.taken_ports.poll(ports);
         // An ingress of release 0.7 writes only this report, which names no holders.
         let mut unreachable = self.processes.closed_ports();
         for (vm, reason) in &mut unreachable {
@@ -108,8 +108,8 @@ impl Driver {
 /// time, but this host already knows better.
 fn without_ended(mut view: Arc<View>, own: &Host) -> Arc<View> {
     let has_ended = |replica: &Replica| replica.host == own.name && replica.process.is_gone();
-    if view.vms.values().flat_map(|vm| &vm.sides).any(has_ended) {
-        Arc::make_mut(&mut view).vms.values_mut().for_each(|vm| vm.sides.retain(|replica| !has_ended(replica)));
+    if view.vms.values().flat_map(|vm| &vm.replicas).any(has_ended) {
+        Arc::make_mut(&mut view).vms.values_mut().for_each(|vm| vm.replicas.retain(|replica| !has_ended(replica)));
     }
     if view.agent(&own.name).is_some_and(|listed| listed.process != own.process && listed.process.is_gone()) {
         Arc::make_mut(&mut view).hosts.entry(own.name.clone()).or_default().record = None;

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 const CONTAINER_RESTART: Duration = Duration::from_secs(10);
 /// The same after the engine has ended, perhaps with the host.
 const ENGINE_RESTART: Duration = Duration::from_secs(300);
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// So many reasons are reported for one VM.
 const MAX_REASONS: usize = 3;
 
@@ -87,7 +87,7 @@ enum Claim {
     },
 }
 
-fn patience(engine: Option<&Socket>) -> Duration {
+fn timeout(engine: Option<&Socket>) -> Duration {
     if engine.is_some_and(Socket::is_open) { CONTAINER_RESTART } else { ENGINE_RESTART }
 }
 
@@ -109,7 +109,7 @@ impl Claim {
             Claim::Unknown | Claim::Program(_) | Claim::Container { .. } => return Some(self),
         };
         match Claim::find(ports) {
-            Claim::Unknown => (since.elapsed() < patience(engine.as_ref())).then_some(Claim::Left { since, engine }),
+            Claim::Unknown => (since.elapsed() < timeout(engine.as_ref())).then_some(Claim::Left { since, engine }),
             held => Some(held),
         }
     }
@@ -126,7 +126,7 @@ impl Claim {
             Claim::Container { holder, .. } => format!("cannot open {ports}: it is held by {holder}"),
             Claim::Left { engine, .. } => format!(
                 "{ports} is left to a container of Docker that may be restarting, for up to {}",
-                humantime::format_duration(patience(engine.as_ref()))
+                humantime::format_duration(timeout(engine.as_ref()))
             ),
         }
     }
@@ -137,7 +137,7 @@ struct Claims(BTreeMap<String, Claim>);
 
 impl Claims {
     /// Follows the holders, and returns the report with their names. `wanted`: the options of all VMs.
-    fn look(&mut self, files: &Files, wanted: &BTreeSet<String>, mut tried: Tried) -> Tried {
+    fn poll(&mut self, files: &Files, wanted: &BTreeSet<String>, mut tried: Tried) -> Tried {
         let closed = BTreeSet::from_iter(tried.closed.values().flat_map(BTreeMap::keys));
         let mut before = std::mem::take(&mut self.0);
         for (option, ports) in wanted.iter().filter_map(|option| Some((option, option.parse::<Ports>().ok()?))) {
@@ -165,8 +165,8 @@ pub(super) struct TakenPorts {
     claims: Arc<Mutex<Claims>>,
     /// It reads the descriptors of all processes, and writes to a disk that may hang.
     looking: Background<Tried>,
-    /// What the last look has begun with, and when.
-    looked_at: Option<(Tried, Instant)>,
+    /// What the last poll has begun with, and when.
+    polled_at: Option<(Tried, Instant)>,
     explained: Tried,
 }
 
@@ -176,23 +176,24 @@ impl TakenPorts {
         let left =
             files.read_reserved().into_iter().map(|it| (it, Claim::Left { since: Instant::now(), engine: None }));
         let claims = Arc::new(Mutex::new(Claims(left.collect())));
-        TakenPorts { files, claims, looking: Background::default(), looked_at: None, explained: Tried::default() }
+        TakenPorts { files, claims, looking: Background::default(), polled_at: None, explained: Tried::default() }
     }
 
     /// What the ingress has tried, with the holders of the closed ports. `wanted`: the options of all VMs.
-    pub fn look(&mut self, wanted: impl FnOnce() -> BTreeSet<String>) -> &Tried {
+    pub fn poll(&mut self, wanted: impl FnOnce() -> BTreeSet<String>) -> &Tried {
         let tried = self.files.read_tried();
         let has_claims = !self.claims.try_lock().is_ok_and(|claims| claims.0.is_empty());
-        let is_recent = self.looked_at.as_ref().is_some_and(|(last, at)| *last == tried && at.elapsed() < LOOK_EVERY);
+        let is_recent =
+            self.polled_at.as_ref().is_some_and(|(last, at)| *last == tried && at.elapsed() < POLL_INTERVAL);
         if !self.looking.is_busy() && tried.closed.is_empty() && !has_claims {
             self.explained = tried;
         } else if self.looking.is_busy() || !is_recent {
             if !self.looking.is_busy() {
-                self.looked_at = Some((tried.clone(), Instant::now()));
+                self.polled_at = Some((tried.clone(), Instant::now()));
             }
             let (files, claims, wanted) = (self.files.clone(), self.claims.clone(), wanted());
-            let look = move || Ok(claims.lock().unwrap_or_else(PoisonError::into_inner).look(&files, &wanted, tried));
-            if let Some(Ok(explained)) = self.looking.run(look) {
+            let poll = move || Ok(claims.lock().unwrap_or_else(PoisonError::into_inner).poll(&files, &wanted, tried));
+            if let Some(Ok(explained)) = self.looking.run(poll) {
                 self.explained = explained;
             }
         }

@@ -17,7 +17,7 @@ use lockstep_testbed::statistics::median;
 use super::net::Machine;
 use super::net::redis::{READY, REDIS, requests, requests_for};
 use super::report::{Row, Target};
-use super::window::Look;
+use super::window::Sample;
 use super::{Bench, postgres};
 
 pub const NAME: &str = "checkpoint";
@@ -143,12 +143,12 @@ fn measure(
     (database.prepare)()?;
     let seconds = bench.size(3, 10);
     let per_s = (database.throughput)(bench, &machine, seconds)?;
-    let before = bench.block_on(Look::at(machine.primary()))?;
+    let before = bench.block_on(Sample::at(machine.primary()))?;
     // A transaction of PostgreSQL waits for several checkpoints.
     let waits = (database.paced)(seconds.max(10), scratch)?;
     ensure!(!waits.is_empty(), "{} has answered no request", database.name);
     // One unit of work, so that its rate is one divided by the time.
-    let window = bench.block_on(Look::at(machine.primary()))?.since(&before, 1.0);
+    let window = bench.block_on(Sample::at(machine.primary()))?.since(&before, 1.0);
     machine.check(bench)?;
     Ok((per_s, waits, window.channel_bytes * window.rate))
 }

@@ -1,5 +1,5 @@
 //! Measures how the cost of protection depends on what the guest does and on the distance between its hosts. Each row
-//! compares the same guest with a backup and without one. The rows of a group form a curve.
+//! compares the same guest with a standby and without one. The rows of a group form a curve.
 
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use lockstep_testbed::statistics::median;
 
 use super::net::{LISTENS, Machine, loads};
 use super::report::Row;
-use super::window::{Comparison, Look, Window};
+use super::window::{Comparison, Sample, Window};
 use super::{Bench, disk, protected};
 
 pub const NAME: &str = "curves";
@@ -64,16 +64,16 @@ fn datagrams(bench: &Bench, primary: &Process, rate: u32) -> anyhow::Result<Wind
     let socket = UdpSocket::bind(("0.0.0.0", 0))?;
     socket.connect((GUEST, ECHO))?;
     loads::settle(bench);
-    let before = bench.block_on(Look::at(primary))?;
+    let before = bench.block_on(Sample::at(primary))?;
     let (began, count) = (Instant::now(), bench.size(rate, 3 * rate));
     for packet in 0..count {
         std::thread::sleep((began + Duration::from_secs(1) * packet / rate).saturating_duration_since(Instant::now()));
         socket.send(&[0; 64])?;
     }
-    Ok(bench.block_on(Look::at(primary))?.since(&before, count.into()))
+    Ok(bench.block_on(Sample::at(primary))?.since(&before, count.into()))
 }
 
-/// Measures how much later a client gets its answers if the guest has a backup at this distance.
+/// Measures how much later a client gets its answers if the guest has a standby at this distance.
 fn distance(bench: &Bench, site: &Site, delay: Duration, samples: usize) -> anyhow::Result<Row> {
     bench.say(format!("{NAME}: a distance of {delay:?}"));
     let count = bench.size(100, 300);

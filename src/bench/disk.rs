@@ -12,7 +12,7 @@ use lockstep_testbed::process::Process;
 
 use super::floor::{self, Messages};
 use super::report::{Row, Target};
-use super::window::{Comparison, Look, Window};
+use super::window::{Comparison, Sample, Window};
 use super::{Bench, pause};
 
 pub const NAME: &str = "disk";
@@ -25,7 +25,7 @@ pub struct Load {
     pub depth: u32,
     /// Whether it bypasses the host's cache, so that the disk limits the guest.
     pub bound: bool,
-    /// Whether the backup reads the disk, instead of getting the data with the log.
+    /// Whether the standby reads the disk, instead of getting the data with the log.
     pub backup_reads: bool,
 }
 
@@ -94,7 +94,7 @@ pub fn image(directory: &Path) -> anyhow::Result<PathBuf> {
     Ok(path)
 }
 
-/// Compares a load without a backup and with one.
+/// Compares a load without a standby and with one.
 pub(crate) fn compare(bench: &Bench, image: &Path, load: &Load) -> anyhow::Result<Comparison> {
     bench.say(format!("{NAME}: {}", load.what()));
     Comparison::measure(bench.size(2, 5), |protect| {
@@ -116,8 +116,8 @@ async fn window(bench: &Bench, primary: &Process) -> anyhow::Result<Window> {
     let done = |status: &Status| status.disk.as_ref().map_or(0, |disk| disk.reads + disk.writes) as f64;
     primary.reports("use of its disk", |status| (done(status) > 0.0).then_some(())).await?;
     pause(Duration::from_millis(300)).await;
-    let before = Look::at(primary).await?;
+    let before = Sample::at(primary).await?;
     pause(Duration::from_secs_f64(bench.size(1.0, 2.0))).await;
-    let after = Look::at(primary).await?;
+    let after = Sample::at(primary).await?;
     Ok(after.since(&before, done(&after.status) - done(&before.status)))
 }

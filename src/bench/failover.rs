@@ -88,7 +88,7 @@ async fn take_over(guest: &str, signal: Signal, warm_up: Duration) -> anyhow::Re
     // The value is known as soon as the host has attached a client.
     let status = pair.backup.status().await?;
     let Some(live_from) = status.console.live_from_byte else {
-        anyhow::bail!("the backup is not live, but {}", status.state);
+        anyhow::bail!("the standby is not live, but {}", status.state);
     };
     let new_byte = next(&mut console, output).await?;
     let new_byte_ms = since(&new_byte);

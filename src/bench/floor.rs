@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use lockstep_hypervisor::host::HORIZON_EVERY;
-use lockstep_testbed::PATIENCE;
+use lockstep_testbed::TIMEOUT;
 use nix::time::{ClockId, clock_gettime};
 
 use super::report::Row;
@@ -21,7 +21,7 @@ const DURATION: Duration = Duration::from_secs(1);
 pub enum Messages {
     /// The guest waits for an acknowledgement after this many units of work.
     Awaited(u32),
-    /// Nothing waits. The log leaves with each horizon, so that the backup stays close behind.
+    /// Nothing waits. The log leaves with each horizon, so that the standby stays close behind.
     WithHorizons,
 }
 
@@ -47,8 +47,8 @@ fn cpu_ns_of_a_message(bytes: usize, period: Duration, is_awaited: bool) -> io::
     let (mut receiver, _) = listener.accept()?;
     for end in [&sender, &receiver] {
         end.set_nodelay(true)?;
-        end.set_read_timeout(Some(PATIENCE))?;
-        end.set_write_timeout(Some(PATIENCE))?;
+        end.set_read_timeout(Some(TIMEOUT))?;
+        end.set_write_timeout(Some(TIMEOUT))?;
     }
     // It ends with the connection. If it ends earlier, the sender fails.
     std::thread::spawn(move || {

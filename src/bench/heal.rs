@@ -1,6 +1,6 @@
 //! Measures healing: the time from the loss of a host until the VM is protected by another one, without an operator.
 //! There are three hosts with agents, three arbiters and one VM. The lost host is the one that runs the VM or the one
-//! with the backup. It is either killed, which closes its connections, or stopped, which closes none, so that the
+//! with the standby. It is either killed, which closes its connections, or stopped, which closes none, so that the
 //! others must notice its silence.
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,7 +12,7 @@ use lockstep_cluster::state::{Condition, View};
 use lockstep_hypervisor::console::client::{Client, Options, What};
 use lockstep_hypervisor::console_port::wire::Start;
 use lockstep_os::task;
-use lockstep_testbed::PATIENCE;
+use lockstep_testbed::TIMEOUT;
 use lockstep_testbed::agents::Agents;
 use lockstep_testbed::statistics::{largest, median};
 use nix::sys::signal::Signal;
@@ -84,7 +84,7 @@ async fn heal(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         let all = |pick: fn(&Healed) -> f64| found.iter().map(pick).collect::<Vec<_>>();
         let of = |pick| median(&all(pick));
         let note = format!(
-            "medians of what the registry says: runs alone {:.0} ms, a new backup is chosen {:.0}, is there {:.0}, the \
+            "medians of what the registry says: runs alone {:.0} ms, a new standby is chosen {:.0}, is there {:.0}, the \
              state is on its way {:.0}",
             of(|healed| healed.alone_ms),
             of(|healed| healed.chosen_ms),
@@ -106,11 +106,11 @@ async fn heal(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Waits until `look` returns a value for the records. Unlike [`Agents::sees`], it can be interrupted.
-async fn recorded<T>(hosts: &Agents, what: &str, look: impl Fn(&View) -> Option<T>) -> anyhow::Result<T> {
+/// Waits until `poll` returns a value for the records. Unlike [`Agents::sees`], it can be interrupted.
+async fn recorded<T>(hosts: &Agents, what: &str, poll: impl Fn(&View) -> Option<T>) -> anyhow::Result<T> {
     let found = async {
         loop {
-            if let Some(found) = hosts.view().as_deref().and_then(&look) {
+            if let Some(found) = hosts.view().as_deref().and_then(&poll) {
                 return found;
             }
             pause(Duration::from_millis(1)).await;
@@ -123,7 +123,7 @@ async fn recorded<T>(hosts: &Agents, what: &str, look: impl Fn(&View) -> Option<
 async fn lose(hosts: &mut Agents, lost: Lost, signal: Signal) -> anyhow::Result<Healed> {
     let ([runner, protector], consoles) = recorded(hosts, "a protected VM", |view| {
         let vm = view.vms.get(VM)?;
-        Some((hosts.hosts_of(vm)?, vm.sides.iter().map(|side| side.control.clone()).collect()))
+        Some((hosts.hosts_of(vm)?, vm.replicas.iter().map(|replica| replica.control.clone()).collect()))
     })
     .await?;
     let lost = if lost == Lost::Runner { runner } else { protector };
@@ -163,11 +163,12 @@ async fn milestones(hosts: &Agents, lost: &str, began: Instant) -> anyhow::Resul
         let now_ms = began.elapsed().as_secs_f64() * 1e3;
         if let Ok(now) = now {
             let vm = &now.view.vms[VM];
-            let runner = vm.runner().filter(|side| side.host != lost && side.peer.as_deref() != Some(lost));
-            let placed = vm.placement.as_ref().and_then(|placement| placement.is.backup.as_deref());
-            let chosen =
-                runner.and(placed).filter(|backup| *backup != lost && runner.is_some_and(|side| side.host != **backup));
-            let there = chosen.filter(|backup| vm.sides.iter().any(|side| side.host == **backup));
+            let runner = vm.runner().filter(|replica| replica.host != lost && replica.peer.as_deref() != Some(lost));
+            let placed = vm.placement.as_ref().and_then(|placement| placement.is.standby.as_deref());
+            let chosen = runner
+                .and(placed)
+                .filter(|backup| *backup != lost && runner.is_some_and(|replica| replica.host != **backup));
+            let there = chosen.filter(|backup| vm.replicas.iter().any(|replica| replica.host == **backup));
             let so = [
                 runner.is_some(),
                 chosen.is_some(),
@@ -204,7 +205,7 @@ struct Watcher {
 impl Watcher {
     async fn attach(addresses: Vec<String>) -> anyhow::Result<Self> {
         let mut options = Options::new(addresses);
-        (options.start, options.first_attach, options.reattach) = (Start::Tail(0), Some(PATIENCE), Some(PATIENCE));
+        (options.start, options.first_attach, options.reattach) = (Start::Tail(0), Some(TIMEOUT), Some(TIMEOUT));
         let mut client = Client::connect(options).await?;
         let seen: Arc<Mutex<Vec<Instant>>> = Arc::default();
         let noted = seen.clone();

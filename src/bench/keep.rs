@@ -1,4 +1,4 @@
-//! Measures what `--keep-last` costs the host that runs a guest, with a backup and without one.
+//! Measures what `--keep-last` costs the host that runs a guest, with a standby and without one.
 
 use lockstep_testbed::pair::{Vm, ensure_protected, words};
 use lockstep_testbed::process::Process;
@@ -39,6 +39,6 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         Row::new(NAME, "compute on a primary: with --keep-last / without, by CPU time", protected.by_cpu_time(), "")
             .target(Target::AtLeast(0.98))
             .note(note(&protected)),
-        Row::new(NAME, "  the same without a backup", alone.by_cpu_time(), "").note(note(&alone)),
+        Row::new(NAME, "  the same without a standby", alone.by_cpu_time(), "").note(note(&alone)),
     ])
 }

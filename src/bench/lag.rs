@@ -1,5 +1,5 @@
-//! Measures how far the backup's execution is behind the primary's: the time since the primary was at the point where
-//! the backup is now. Both report their execution points alternately. Between two reports, the primary's is
+//! Measures how far the standby's execution is behind the primary's: the time since the primary was at the point where
+//! the standby is now. Both report their execution points alternately. Between two reports, the primary's is
 //! interpolated.
 
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ const WARM_UP: Duration = Duration::from_secs(1);
 
 /// A machine's count of safepoints and exits, and the middle of the time that the query took. Generated code passes no
 /// safepoints, but each preemption is an exit.
-struct Look {
+struct Sample {
     at_ms: f64,
     steps: f64,
 }
@@ -41,14 +41,14 @@ pub async fn sample(guest: &str, long: Duration) -> anyhow::Result<(Vec<f64>, Ve
     let pair = Vm::loopback(guest)?.pair()?;
     let (mut primary, mut backup) = (pair.primary.watch().await?, pair.backup.watch().await?);
     pause(WARM_UP).await;
-    let (mut ahead, mut behind, mut own) = (Vec::<Look>::new(), Vec::<Look>::new(), Vec::new());
+    let (mut ahead, mut behind, mut own) = (Vec::<Sample>::new(), Vec::<Sample>::new(), Vec::new());
     let began = Instant::now();
     let ms = |at: Instant| (at - began).as_secs_f64() * 1e3;
     while began.elapsed() < long {
-        for (watch, looks) in [(&mut primary, &mut ahead), (&mut backup, &mut behind)] {
+        for (watch, polls) in [(&mut primary, &mut ahead), (&mut backup, &mut behind)] {
             let asked = Instant::now();
             let status = watch.status().await?;
-            looks.push(Look {
+            polls.push(Sample {
                 at_ms: (ms(asked) + ms(Instant::now())) / 2.0,
                 steps: (status.instant_polls + status.instant_exits) as f64,
             });
@@ -63,14 +63,14 @@ pub async fn sample(guest: &str, long: Duration) -> anyhow::Result<(Vec<f64>, Ve
     Ok((lags, own))
 }
 
-/// For each count of the backup: how long ago the primary had the same count. Counts outside of the primary's range are
+/// For each count of the standby: how long ago the primary had the same count. Counts outside of the primary's range are
 /// left out.
-fn lags(ahead: &[Look], behind: &[Look]) -> Vec<f64> {
-    let passed = |look: &Look| {
-        let after = ahead.partition_point(|other| other.steps < look.steps);
+fn lags(ahead: &[Sample], behind: &[Sample]) -> Vec<f64> {
+    let passed = |poll: &Sample| {
+        let after = ahead.partition_point(|other| other.steps < poll.steps);
         let (from, to) = (ahead.get(after.checked_sub(1)?)?, ahead.get(after)?);
-        let share = (look.steps - from.steps) / (to.steps - from.steps).max(1.0);
-        Some((look.at_ms - (from.at_ms + share * (to.at_ms - from.at_ms))).max(0.0))
+        let share = (poll.steps - from.steps) / (to.steps - from.steps).max(1.0);
+        Some((poll.at_ms - (from.at_ms + share * (to.at_ms - from.at_ms))).max(0.0))
     };
     behind.iter().filter_map(passed).collect()
 }
@@ -81,9 +81,9 @@ mod tests {
 
     #[test]
     fn the_time_since_the_primary_stood_there() {
-        let look = |at_ms: f64, steps: f64| Look { at_ms, steps };
-        let ahead = [look(0.0, 0.0), look(10.0, 1000.0), look(20.0, 3000.0)];
-        let behind = [look(5.0, 400.0), look(16.0, 2000.0), look(30.0, 9000.0)];
+        let poll = |at_ms: f64, steps: f64| Sample { at_ms, steps };
+        let ahead = [poll(0.0, 0.0), poll(10.0, 1000.0), poll(20.0, 3000.0)];
+        let behind = [poll(5.0, 400.0), poll(16.0, 2000.0), poll(30.0, 9000.0)];
         assert_eq!(lags(&ahead, &behind), [1.0, 1.0]);
     }
 }

@@ -194,7 +194,7 @@ pub const MEASUREMENTS: &[Measurement] = &[
     },
     Measurement {
         name: lag::NAME,
-        about: "how far the backup's execution is behind",
+        about: "how far the standby's execution is behind",
         by_name_only: false,
         run: lag::run,
     },
@@ -348,7 +348,7 @@ pub const MEASUREMENTS: &[Measurement] = &[
     },
     Measurement {
         name: transfer::NAME,
-        about: "a new backup for a running guest, and planned switches (only if named; needs root and redis-server)",
+        about: "a new standby for a running guest, and planned switches (only if named; needs root and redis-server)",
         by_name_only: true,
         run: transfer::run,
     },
@@ -487,9 +487,9 @@ impl Bench {
 
 /// Limits `future` to the common timeout.
 async fn soon<T>(what: &str, future: impl Future<Output = T>) -> anyhow::Result<T> {
-    tokio::time::timeout(lockstep_testbed::PATIENCE, future)
+    tokio::time::timeout(lockstep_testbed::TIMEOUT, future)
         .await
-        .map_err(|_| anyhow::anyhow!("{what}: nothing for {} s", lockstep_testbed::PATIENCE.as_secs()))
+        .map_err(|_| anyhow::anyhow!("{what}: nothing for {} s", lockstep_testbed::TIMEOUT.as_secs()))
 }
 
 async fn pause(duration: Duration) {

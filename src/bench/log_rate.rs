@@ -38,7 +38,7 @@ async fn at(hz: u32, most: f64, seconds: u64) -> anyhow::Result<Vec<Row>> {
             .target(Target::AtMost(most))
             .note(format!("{:.0} entries/s; digests every second included", entries as f64 / took)),
         Row::new(NAME, "  on the logging channel, both ways", sent + received, "kB/s").note(format!(
-            "{sent:.1} to the backup, {received:.1} back; frames, horizons, heartbeats and acknowledgements included"
+            "{sent:.1} to the standby, {received:.1} back; frames, horizons, heartbeats and acknowledgements included"
         )),
     ])
 }

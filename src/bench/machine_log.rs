@@ -90,10 +90,10 @@ fn delays(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let [backup, memory, disk, flush] = [backup, memory, disk, flush].map(|samples| median(&samples));
     let row = |what: &str, value| Row::new(NAME, format!("output delay, 2 of 3 storage nodes{what}"), value, "");
     Ok(vec![
-        row(" with their data in memory / a backup", memory / backup)
+        row(" with their data in memory / a standby", memory / backup)
             .target(Target::AtMost(1.5))
             .note(format!("medians {memory:.0} and {backup:.0} µs")),
-        row(" on one disk / a backup and one flush", disk / (backup + flush))
+        row(" on one disk / a standby and one flush", disk / (backup + flush))
             .note(format!("medians {disk:.0} and {backup:.0} µs, a flush {flush:.0} µs")),
     ])
 }

@@ -25,7 +25,8 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         samples.push([guest, figures(&mut Command::new(&measured))?]);
     }
     let row = |(index, operation): (usize, &str)| {
-        let [guest, native] = [0, 1].map(|side| median(&Vec::from_iter(samples.iter().map(|it| it[side][index]))));
+        let [guest, native] =
+            [0, 1].map(|replica| median(&Vec::from_iter(samples.iter().map(|it| it[replica][index]))));
         Row::new(NAME, format!("{operation}: guest / native"), guest / native, "")
             .note(format!("{guest:.0} and {native:.0} ns"))
     };

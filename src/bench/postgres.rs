@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 use super::Bench;
 use super::report::{Row, Target};
-use super::window::{Comparison, Look, Window};
+use super::window::{Comparison, Sample, Window};
 
 pub const NAME: &str = "postgres";
 
@@ -103,9 +103,9 @@ impl Drop for Native {
 
 /// Measures the transactions of a guest, and the cost for its host.
 fn window(bench: &Bench, primary: &Process) -> anyhow::Result<Window> {
-    let before = bench.block_on(Look::at(primary))?;
+    let before = bench.block_on(Sample::at(primary))?;
     let (count, rate) = transactions(GUEST, "-S", bench.size(2, 5))?;
-    let after = bench.block_on(Look::at(primary))?;
+    let after = bench.block_on(Sample::at(primary))?;
     Ok(Window { rate, ..after.since(&before, count) })
 }
 

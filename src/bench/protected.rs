@@ -1,14 +1,14 @@
 //! Measures the cost of protection for a computing guest.
 //!
 //! Two busy processors are slower than one. So the unprotected guest is measured beside another one, which keeps the
-//! second processor as busy as a backup does.
+//! second processor as busy as a standby does.
 
 use lockstep_testbed::pair::{Vm, console, ensure_protected, hear};
 use lockstep_testbed::process::Process;
 
 use super::Bench;
 use super::report::{Row, Target};
-use super::window::{Comparison, Look, Window};
+use super::window::{Comparison, Sample, Window};
 
 pub const NAME: &str = "protected";
 
@@ -28,7 +28,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     ])
 }
 
-/// Compares rounds of `compute` without a backup and with one. `guest` has the options of the machine.
+/// Compares rounds of `compute` without a standby and with one. `guest` has the options of the machine.
 pub(crate) fn compare(bench: &Bench, guest: &str, samples: usize, rounds: u64) -> anyhow::Result<Comparison> {
     let alone = || Process::lockstep("guest", None, ["run", "--detached"].into_iter().chain(guest.split_whitespace()));
     Comparison::measure(samples, |protect| {
@@ -49,7 +49,7 @@ pub(crate) fn compare(bench: &Bench, guest: &str, samples: usize, rounds: u64) -
 pub(crate) async fn window(guest: &Process, rounds: u64) -> anyhow::Result<Window> {
     let mut console = console([guest]).await?;
     hear(&mut console, &format!("compute {WARM_UP} ")).await?;
-    let before = Look::at(guest).await?;
+    let before = Sample::at(guest).await?;
     hear(&mut console, &format!("compute {} ", WARM_UP + rounds)).await?;
-    Ok(Look::at(guest).await?.since(&before, rounds as f64))
+    Ok(Sample::at(guest).await?.since(&before, rounds as f64))
 }

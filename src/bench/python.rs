@@ -1,4 +1,4 @@
-//! Measures Python in a guest and on the host, and how far the backup of a computing Python program is behind.
+//! Measures Python in a guest and on the host, and how far the standby of a computing Python program is behind.
 
 use std::path::Path;
 use std::process::{Command, Stdio};

@@ -1,4 +1,4 @@
-//! Measures the transfer of a running guest's state to a new backup, and planned switch-overs. The guest has 272 MiB of
+//! Measures the transfer of a running guest's state to a new standby, and planned switch-overs. The guest has 272 MiB of
 //! memory and runs redis-server. Much of its memory is filled with incompressible data. It is measured first idle, then
 //! under load.
 
@@ -18,7 +18,7 @@ use lockstep_testbed::pair::{Alone, Pair, Vm, hear};
 use lockstep_testbed::process::{program, with_program};
 use lockstep_testbed::site::{SERVER, Site, Visit, channel_address};
 use lockstep_testbed::statistics::{largest, median};
-use lockstep_testbed::{LOOK_EVERY, PATIENCE};
+use lockstep_testbed::{POLL_INTERVAL, TIMEOUT};
 
 use super::net::redis::{READY, REDIS};
 use super::report::{Row, Target};
@@ -165,7 +165,7 @@ async fn under_load(site: &Site) -> anyhow::Result<(TransferStatus, f64, f64, Ve
     let pair = guest.join()?;
     // The backup's process must start first, and that is not part of the transfer.
     let mut watch = pair.primary.watch().await?;
-    let (mut begun, deadline) = (None, Instant::now() + PATIENCE);
+    let (mut begun, deadline) = (None, Instant::now() + TIMEOUT);
     let status = loop {
         let status = watch.status().await?;
         if let Some(transfer) = status.transfer {
@@ -175,7 +175,7 @@ async fn under_load(site: &Site) -> anyhow::Result<(TransferStatus, f64, f64, Ve
             break status;
         }
         ensure!(Instant::now() < deadline, "the guest is not protected, but {}", status.state);
-        pause(LOOK_EVERY / 10).await;
+        pause(POLL_INTERVAL / 10).await;
     };
     let transfer = status.transfer.context("no transfer was seen")?;
     let begun = begun.context("no transfer was seen")?;
@@ -213,15 +213,15 @@ fn switches(bench: &Bench, site: &Site) -> anyhow::Result<Vec<Row>> {
 async fn back_and_forth(pair: &Pair, count: usize) -> anyhow::Result<Vec<f64>> {
     let mut pauses = Vec::new();
     for round in 0..count {
-        let sides = [&pair.primary, &pair.backup];
-        let (from, to) = (sides[round % 2], sides[1 - round % 2]);
+        let replicas = [&pair.primary, &pair.backup];
+        let (from, to) = (replicas[round % 2], replicas[1 - round % 2]);
         // The clients expect their counters to start at 0.
         let ok = Reply::Simple("OK".into());
         Connection::open(SERVER)?.expect(&["FLUSHALL"], &ok)?;
         let mut counting = Counting::begin(SERVER, CLIENTS);
         ensure!(soon("answers", counting.wait_for(200)).await?, "all clients gave up");
         let asked = Instant::now();
-        let answer = request::command(&from.control()?, Command::Switch, PATIENCE).await?;
+        let answer = request::command(&from.control()?, Command::Switch, TIMEOUT).await?;
         ensure!(answer.accepted, "no switch: {}", answer.text);
         ensure!(soon("answers", counting.wait_for(200)).await?, "all clients gave up");
         to.protected().await?;
@@ -253,7 +253,7 @@ fn plain_copy(site: &Site) -> anyhow::Result<f64> {
             Ok(got)
         });
         let mut stream = site.host(0).within(|| TcpStream::connect(address))??;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         let source = vec![0x5a; 256 << 10];
         let began = Instant::now();
         for _ in 0..BYTES / source.len() {

@@ -9,22 +9,22 @@ use lockstep_testbed::statistics::median;
 use super::cpu::Cpu;
 
 /// A primary's counters at one time.
-pub struct Look {
+pub struct Sample {
     at: Instant,
     cpu: Cpu,
     /// Its status.
     pub status: Status,
 }
 
-impl Look {
+impl Sample {
     /// Reads the counters.
     pub async fn at(primary: &Process) -> anyhow::Result<Self> {
         let status = primary.status().await?;
-        Ok(Look { at: Instant::now(), cpu: Cpu::of(primary.pid())?, status })
+        Ok(Sample { at: Instant::now(), cpu: Cpu::of(primary.pid())?, status })
     }
 
     /// The figures since `before`, for this many units of work.
-    pub fn since(&self, before: &Look, work: f64) -> Window {
+    pub fn since(&self, before: &Sample, work: f64) -> Window {
         let cpu = self.cpu.since(&before.cpu);
         let (now, then) = (&self.status, &before.status);
         let more = |of: fn(&Status) -> u64| of(now).saturating_sub(of(then)) as f64;
@@ -50,7 +50,7 @@ impl Look {
     }
 }
 
-/// The figures between two [`Look`]s. A unit of work is a request, a byte, or a round of `compute`.
+/// The figures between two [`Sample`]s. A unit of work is a request, a byte, or a round of `compute`.
 #[derive(Clone, Copy, Debug)]
 pub struct Window {
     /// Its length.
@@ -69,7 +69,7 @@ pub struct Window {
     pub exits: f64,
     /// Bytes of the log entries that the primary recorded.
     pub log_bytes: f64,
-    /// Bytes sent to the backup.
+    /// Bytes sent to the standby.
     pub channel_bytes: f64,
     /// Log entries recorded.
     pub entries: f64,
@@ -88,17 +88,17 @@ pub fn of(windows: &[Window], figure: impl Fn(&Window) -> f64) -> f64 {
     median(&windows.iter().map(figure).collect::<Vec<_>>())
 }
 
-/// The same work without a backup and with one.
+/// The same work without a standby and with one.
 #[derive(Default)]
 pub(crate) struct Comparison {
-    /// The samples without a backup.
+    /// The samples without a standby.
     pub unprotected: Vec<Window>,
-    /// The samples with a backup.
+    /// The samples with a standby.
     pub protected: Vec<Window>,
 }
 
 impl Comparison {
-    /// Takes samples without a backup and with one in turn. `window` is told whether there is one.
+    /// Takes samples without a standby and with one in turn. `window` is told whether there is one.
     pub fn measure(samples: usize, mut window: impl FnMut(bool) -> anyhow::Result<Window>) -> anyhow::Result<Self> {
         let mut comparison = Comparison::default();
         for _ in 0..samples {

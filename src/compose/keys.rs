@@ -3,7 +3,7 @@
 use crate::field::Field;
 use crate::node::Value;
 use crate::shares;
-use crate::table::{Row, TABLE, Verdict};
+use crate::table::{Row, Support, TABLE};
 use crate::yaml::{NO_BREAK_ADVICE, NO_BREAK_SPACE};
 
 pub(crate) const SERIAL_ADVICE: &str = "For Zigbee or Z-Wave, use a coordinator on the network, or share the serial \
@@ -42,22 +42,22 @@ fn check_key(key: &str, field: &Field<'_>, place: &str, usage: Use) {
     };
     let text = row.text;
     match row.verdict {
-        Verdict::Supported if place.is_empty() => check(field, key, usage),
-        Verdict::Supported => check(field, &format!("{place}.{key}"), usage),
+        Support::Supported if place.is_empty() => check(field, key, usage),
+        Support::Supported => check(field, &format!("{place}.{key}"), usage),
         _ if usage == Use::Unused || is_empty(field) => {}
         // Templates write these with variables that are not set.
         _ if key == "driver_opts" && field.is_map() && field.entries().all(|(_, option)| is_empty(&option)) => {}
-        Verdict::Warning => field.notice(format!("ignored: {text}")),
-        Verdict::Only(values) if is_one_of(field, values) => field.notice("ignored: this value changes nothing"),
-        Verdict::Only(values) => field.refuse(format!("only `{}` is supported: {text}", values.join("` or `"))),
-        Verdict::Refused if key == "devices" && has_serial_device(field) => {
+        Support::Warning => field.notice(format!("ignored: {text}")),
+        Support::Only(values) if is_one_of(field, values) => field.notice("ignored: this value changes nothing"),
+        Support::Only(values) => field.refuse(format!("only `{}` is supported: {text}", values.join("` or `"))),
+        Support::Refused if key == "devices" && has_serial_device(field) => {
             field.refuse(format!("not supported: {text}. {SERIAL_ADVICE}"))
         }
-        Verdict::Refused if (place, key) == ("volumes.*", "driver_opts") => {
+        Support::Refused if (place, key) == ("volumes.*", "driver_opts") => {
             let advice = shares::advice(|key| field.node.get(key)?.text().map(str::to_owned));
             field.refuse(format!("not supported: {}", advice.as_deref().unwrap_or(text)))
         }
-        Verdict::Refused => field.refuse(format!("not supported: {text}")),
+        Support::Refused => field.refuse(format!("not supported: {text}")),
     }
 }
 

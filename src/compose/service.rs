@@ -85,7 +85,7 @@ fn check_replicas(service: &Field<'_>) {
         match field.number::<u64>() {
             Some(0) => field.refuse("the command names this service, so it needs one replica"),
             Some(2..) => {
-                field.refuse("a service is one VM, which its backup protects; write a service for each replica")
+                field.refuse("a service is one VM, which its standby protects; write a service for each replica")
             }
             Some(1) | None => {}
         }

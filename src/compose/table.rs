@@ -1,7 +1,7 @@
 //! Every key of a Compose file, and what happens to it. `docs/reference/compose.md` has the same table.
 
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Verdict {
+pub(crate) enum Support {
     /// A reader takes it. The text is for the manual.
     Supported,
     /// The text says why it has no effect.
@@ -14,7 +14,7 @@ pub(crate) enum Verdict {
 
 pub(crate) struct Row {
     keys: &'static str,
-    pub verdict: Verdict,
+    pub verdict: Support,
     pub text: &'static str,
 }
 
@@ -25,7 +25,7 @@ impl Row {
 }
 
 const fn supported(keys: &'static str, text: &'static str) -> Row {
-    Row { keys, verdict: Verdict::Supported, text }
+    Row { keys, verdict: Support::Supported, text }
 }
 
 /// Keys whose own keys have rows, so the manual needs none for them.
@@ -34,15 +34,15 @@ const fn section(keys: &'static str) -> Row {
 }
 
 const fn warning(keys: &'static str, text: &'static str) -> Row {
-    Row { keys, verdict: Verdict::Warning, text }
+    Row { keys, verdict: Support::Warning, text }
 }
 
 const fn only(keys: &'static str, values: &'static [&'static str], text: &'static str) -> Row {
-    Row { keys, verdict: Verdict::Only(values), text }
+    Row { keys, verdict: Support::Only(values), text }
 }
 
 const fn refused(keys: &'static str, text: &'static str) -> Row {
-    Row { keys, verdict: Verdict::Refused, text }
+    Row { keys, verdict: Support::Refused, text }
 }
 
 const ONE_VCPU: &str = "a VM has one unlimited vCPU";
@@ -196,7 +196,7 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
         supported("log_quorum", "`W/N`, such as `2/3`: storage nodes keep the VM's log; or `none`"),
         supported("timeout", "the silence that makes a host suspect, such as `500ms`"),
         supported("cpu", "the guest's instruction sets, such as `x86-64-v2`"),
-        supported("verify_outputs", "`true`: even an equal backup [verifies outputs](processors.md#verified-pairs)"),
+        supported("verify_outputs", "`true`: even an equal standby [verifies outputs](processors.md#verified-pairs)"),
         supported("avoid", "services whose hosts it must not share"),
         supported("vm", "services with the same value share a VM"),
         supported("require", "labels that its hosts must have: a mapping, or a list of `KEY=VALUE`"),

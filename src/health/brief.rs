@@ -25,7 +25,7 @@ pub fn harms(all: &[Harm]) -> String {
         (Harm::NoCopy(_), count) => format!("{count} volumes have no copy"),
         (Harm::VolumeWaits(_), count) => format!("{count} volumes wait"),
         (Harm::VolumeFull(_), count) => format!("{count} volumes are full"),
-        (Harm::NoQuorum(_), count) => format!("the logs of {count} VMs have no quorum"),
+        (Harm::NoQuorum(_), count) => format!("too few hosts can save the state of {count} VMs"),
     };
     Vec::from_iter(all.chunk_by(|one, other| discriminant(one) == discriminant(other)).map(clause)).join("; ")
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_cluster::state::View;
-use lockstep_cluster::state::reader::{look_through, open};
+use lockstep_cluster::state::reader::{open, read_current_over};
 
 use super::{Assessment, Observation, assess};
 
@@ -19,9 +19,9 @@ pub async fn observe(sessions: &Arc<Sessions>, view: Result<Arc<View>, String>) 
 }
 
 /// Reads the records once, asks all processes, and judges the result.
-pub async fn look_and_assess(arbiter: &ArbiterUri) -> anyhow::Result<(Observation, Assessment)> {
+pub async fn observe_and_assess(arbiter: &ArbiterUri) -> anyhow::Result<(Observation, Assessment)> {
     let sessions = open(arbiter)?;
-    let seen = observe(&sessions, Ok(Arc::new(look_through(&sessions).await?))).await;
+    let seen = observe(&sessions, Ok(Arc::new(read_current_over(&sessions).await?))).await;
     let health = assess(&seen);
     Ok((seen, health))
 }
@@ -31,7 +31,7 @@ pub async fn look_and_assess(arbiter: &ArbiterUri) -> anyhow::Result<(Observatio
 pub async fn observe_own_cluster() -> anyhow::Result<Observation> {
     let mut cluster = lockstep_agent::membership::OwnCluster::open()?;
     let sessions = cluster.sessions.clone();
-    let view = look_through(&sessions).await.map(Arc::new).map_err(|error| format!("{error:#}"));
+    let view = read_current_over(&sessions).await.map(Arc::new).map_err(|error| format!("{error:#}"));
     let seen = Observation::of_cluster(&sessions, view, |roster| cluster.ask_daemons(roster)).await;
     cluster.heed(&seen.roster.clone().unwrap_or_default())?;
     Ok(Observation { obstacle: lockstep_agent::membership::obstacle(), ..seen })

@@ -107,10 +107,12 @@ pub enum Problem {
     Unhealthy { vm: String },
     /// The guest's file system on a volume is full.
     FileSystemFull { volume: String },
-    /// The VM should have a backup, and has none yet.
-    NoBackup { advice: Option<String> },
-    /// The VM's backup was not observed to be able to take over.
-    BackupUnfit { host: String },
+    /// The VM should have a standby, and has none yet.
+    #[serde(rename = "no-backup")]
+    NoStandby { advice: Option<String> },
+    /// The VM's standby was not observed to be able to take over.
+    #[serde(rename = "standby-unfit")]
+    StandbyUnfit { host: String },
     /// The VM's snapshots keep failing, so its log is not shortened.
     SnapshotsFail { error: String },
     /// The storage nodes have no room for the VM's next snapshot, so it is slowed.
@@ -215,8 +217,8 @@ impl Finding {
             | ClockDiffers { .. }
             | Leaving { .. }
             | FewCopies { .. }
-            | NoBackup { .. }
-            | BackupUnfit { .. }
+            | NoStandby { .. }
+            | StandbyUnfit { .. }
             | SnapshotsFail { .. }
             | LogLacksRoom
             | ScheduledBackupFailed { .. }
@@ -416,15 +418,15 @@ impl fmt::Display for Problem {
             Waits { reason } => write!(f, "it is stalled: {reason}"),
             Stalled { stall } => write!(f, "it is stalled: {stall}"),
             NoQuorum { working, needed } => {
-                write!(f, "its log has no quorum: it needs {needed} storage nodes, and has {working}")
+                write!(f, "too few hosts can save its state: it needs {needed} storage nodes, and has {working}")
             }
             Paused { vm } => write!(f, "it is paused (lockstep resume {vm})"),
             Unhealthy { vm } => write!(f, "it is unhealthy: its health check fails (lockstep logs {vm})"),
             FileSystemFull { volume } => write!(f, "its volume `{volume}` is full (lockstep volume resize {volume})"),
             NearlyFull(shortage) => shortage.fmt(f),
             LanAddress(fault) => fault.fmt(f),
-            NoBackup { advice: None } => f.write_str("it has no backup that could take over"),
-            NoBackup { advice: Some(advice) } | Advice { advice } => f.write_str(advice),
+            NoStandby { advice: None } => f.write_str("it has no standby that could take over"),
+            NoStandby { advice: Some(advice) } | Advice { advice } => f.write_str(advice),
             SafeMode { cause, remedy } => write!(f, "it runs in safe mode, which is slower: {cause}. {remedy}"),
             Preemptions { bytes_per_s } => write!(
                 f,
@@ -432,7 +434,7 @@ impl fmt::Display for Problem {
                  its JIT compiler, or boot a guest of an older release anew",
                 bytes_per_s.div_ceil(1_000_000)
             ),
-            BackupUnfit { host } => write!(f, "its backup on {host} may not be able to take over"),
+            StandbyUnfit { host } => write!(f, "its standby on {host} may not be able to take over"),
             SnapshotsFail { error } => write!(f, "its snapshots keep failing, so its log grows: {error}"),
             LogLacksRoom => {
                 f.write_str("it is slowed: the storage nodes lack room for its next snapshot (lockstep df)")

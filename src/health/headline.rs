@@ -115,7 +115,7 @@ fn depth(finding: &Finding) -> u8 {
         (ServiceFails { .. } | ServiceSilent { .. } | Unreachable { .. } | ArbiterIsolated | Slow { .. }, _) => 4,
         (NoCopy { .. } | ChainWaits { .. } | NoRoom | NoQuorum { .. } | FileSystemFull { .. }, _) => 5,
         (_, Severity::Outage) => 6,
-        (FewCopies { .. } | NoBackup { .. } | BackupUnfit { .. } | LogCatchesUp { .. }, _) => 8,
+        (FewCopies { .. } | NoStandby { .. } | StandbyUnfit { .. } | LogCatchesUp { .. }, _) => 8,
         (LossNotSurvived { .. }, _) => 9,
         _ => 7,
     }
@@ -152,7 +152,7 @@ fn explain(seen: &Observation, vms: &Vms, finding: &Finding) -> (String, Option<
         (NotRunning { .. }, Subject::Vm(vm)) if is_of_application(finding, vms) => {
             (finding.to_string(), see_logs(format!("lockstep logs {}", quoted(vm))))
         }
-        (FewCopies { .. } | NoBackup { advice: None } | BackupUnfit { .. }, _) => {
+        (FewCopies { .. } | NoStandby { advice: None } | StandbyUnfit { .. }, _) => {
             (finding.to_string(), "Wait for the cluster to repair this, and shut no host down meanwhile".into())
         }
         (Waits { .. } | Stalled { .. } | NoQuorum { .. } | SnapshotsFail { .. }, Subject::Vm(vm)) => {

@@ -62,13 +62,13 @@ pub(crate) fn vm_json(view: &View, name: &str, vm: &Vm, figures: &Figures) -> Va
         "volume": vm.runner().and_then(|replica| replica.volume.as_ref()),
         "generation": vm.generation(),
         "runs_on": vm.runner().map(|replica| &replica.host),
-        "backups": vm.backups().map(|replica| &replica.host).collect::<Vec<_>>(),
+        "backups": vm.standbys().map(|replica| &replica.host).collect::<Vec<_>>(),
         "lag_ns": lag(vm, figures),
         "machine_log": vm.runner().and_then(|replica| status_of(figures, replica)?.machine_log.as_ref()),
         "register": register,
         "placement": vm.placement.as_ref().map(|placement| &placement.is),
         "advice": advice(view, name),
-        "sides": vm.sides.iter().map(replica).collect::<Vec<_>>(),
+        "sides": vm.replicas.iter().map(replica).collect::<Vec<_>>(),
     });
     set_specs(&mut json, vm, VmSpec::without_secrets);
     json

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use lockstep_cluster::state::{View, Vm};
 use lockstep_hypervisor::status::kernel::Kernel;
 
-use super::versions::PATIENCE;
+use super::versions::TIMEOUT;
 
 /// Which release has booted a guest with lockstep's kernel for Linux programs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,8 +52,10 @@ pub async fn ask(view: &View) -> BTreeMap<String, BootedBy> {
 
 async fn ask_replicas(vm: &Vm) -> Option<BootedBy> {
     let runner = vm.runner()?;
-    for replica in [runner].into_iter().chain(vm.sides.iter().filter(|side| side.protected && *side != runner)) {
-        let answer = replica.port().status(PATIENCE).await.ok();
+    for replica in
+        [runner].into_iter().chain(vm.replicas.iter().filter(|replica| replica.protected && *replica != runner))
+    {
+        let answer = replica.port().status(TIMEOUT).await.ok();
         // A replica without a kernel has no machine yet.
         if let Some(Kernel { is_ours, version }) = answer.and_then(|status| status.kernel) {
             return is_ours.then(|| version.map_or(BootedBy::Before06, BootedBy::Version));

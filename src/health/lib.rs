@@ -73,7 +73,7 @@ use std::collections::BTreeMap;
 
 #[cfg(feature = "full")]
 pub use check::observe_own_cluster;
-pub use check::{look_and_assess, observe};
+pub use check::{observe, observe_and_assess};
 pub use finding::{Finding, Problem, Severity, Subject};
 pub use lockstep_cluster::local_system::report::Daemon;
 pub use machines::{ArbiterRole, MachineHealth, MachineState};

@@ -49,14 +49,14 @@ pub(super) async fn behind<F: Future<Output = Option<Status>>>(
     behind
 }
 
-/// Those nodes for each VM in `view`. `figures` has a first status of each, and `patience` limits every later question.
-pub(super) async fn watch(view: &View, figures: &Figures, patience: Duration) -> BTreeMap<String, BTreeSet<NodeId>> {
+/// Those nodes for each VM in `view`. `figures` has a first status of each, and `timeout` limits every later question.
+pub(super) async fn watch(view: &View, figures: &Figures, timeout: Duration) -> BTreeMap<String, BTreeSet<NodeId>> {
     let mut watching = JoinSet::new();
     for (name, vm) in &view.vms {
         let Some((runner, first)) = vm.runner().and_then(|it| Some((it, status_of(figures, it)?))) else { continue };
         let (name, address, first) = (name.clone(), runner.control.clone(), first.clone());
         watching.spawn(task::any(async move {
-            let ask = || async { Port::of(&name, &address).status(patience).await.ok() };
+            let ask = || async { Port::of(&name, &address).status(timeout).await.ok() };
             let nodes = behind(&first, WATCH_TIME, ask).await;
             (name, nodes)
         }));

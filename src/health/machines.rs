@@ -85,7 +85,7 @@ fn machine_at(seen: &Observation, address: &str) -> String {
     let agents = seen.view.hosts.values().filter_map(|host| host.record.as_ref());
     let agents = agents.filter(|agent| agent.addresses.iter().any(|address| address.parse::<IpAddr>() == Ok(ip)));
     let replicas =
-        seen.view.vms.values().flat_map(|vm| &vm.sides).filter(|replica| ip_of(&replica.control) == Some(ip));
+        seen.view.vms.values().flat_map(|vm| &vm.replicas).filter(|replica| ip_of(&replica.control) == Some(ip));
     let mut names = member.chain(agents.map(|agent| &agent.name)).chain(replicas.map(|replica| &replica.host));
     names.next().cloned().unwrap_or_else(|| ip.to_string())
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use lockstep_arbiter::ensemble::Server;
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_cluster::files;
-use lockstep_cluster::local_system::report::{DISK_PATIENCE, Daemon, HostReport};
+use lockstep_cluster::local_system::report::{DISK_TIMEOUT, Daemon, HostReport};
 use lockstep_cluster::state::log_copies::NewCopies;
 use lockstep_cluster::state::replica_status::Figures;
 use lockstep_cluster::state::{View, addresses, replica_status};
@@ -32,7 +32,7 @@ use super::versions::four_letters;
 use super::{log_lag, services};
 
 /// How long a replica or a storage node may take to answer.
-const PATIENCE: Duration = Duration::from_millis(1500);
+const TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// What the processes of a cluster have said.
 #[derive(Clone, Debug, Default)]
@@ -114,12 +114,12 @@ impl Observation {
 
     /// Asks the replicas in `view`, and nobody else.
     pub async fn of_replicas(view: Arc<View>) -> Observation {
-        let figures = replica_status::ask(&view, PATIENCE).await;
+        let figures = replica_status::ask(&view, TIMEOUT).await;
         let (stalls, lagging, services, addresses, runners) = tokio::join!(
-            progress::watch(&view, &figures, PATIENCE),
-            log_lag::watch(&view, &figures, PATIENCE),
-            services::ask(&view, &figures, PATIENCE),
-            addresses::ask(&view, PATIENCE),
+            progress::watch(&view, &figures, TIMEOUT),
+            log_lag::watch(&view, &figures, TIMEOUT),
+            services::ask(&view, &figures, TIMEOUT),
+            addresses::ask(&view, TIMEOUT),
             ask_runners(&view, &figures)
         );
         Observation {
@@ -223,7 +223,7 @@ async fn ask_runners(view: &View, figures: &Figures) -> BTreeMap<String, Status>
     let questions = view.vms.iter().filter_map(|(name, vm)| {
         let runner = vm.runner().filter(|runner| replica_status::status_of(figures, runner).is_some())?;
         let (name, runner) = (name.clone(), runner.clone());
-        Some(async move { Some((name, runner.port().status(PATIENCE).await.ok()?)) })
+        Some(async move { Some((name, runner.port().status(TIMEOUT).await.ok()?)) })
     });
     all(Vec::from_iter(questions)).await
 }
@@ -233,7 +233,7 @@ async fn ask_storage(
 ) -> Result<(Catalogue, BTreeMap<NodeId, (NodeState, DiskHealth)>, NewCopies), CatalogueError> {
     let known = Known::read(lockstep_arbiter::catalogue::over(sessions.clone())).await?;
     let catalogue = known.newest().catalogue.clone();
-    let ask = |(number, node)| async move { Some((number, timeout(PATIENCE, link::health_of(&node)).await.ok()??)) };
+    let ask = |(number, node)| async move { Some((number, timeout(TIMEOUT, link::health_of(&node)).await.ok()??)) };
     let questions: Vec<_> = catalogue.nodes.clone().into_iter().map(ask).collect();
     let (nodes, new_copies) = tokio::join!(all(questions), NewCopies::ask(&catalogue));
     Ok((catalogue, nodes, new_copies))
@@ -251,7 +251,7 @@ async fn ask_agents(view: &View) -> BTreeMap<String, HostReport> {
     let ports =
         view.hosts.iter().filter_map(|(name, host)| Some((name.clone(), host.record.as_ref()?.control.clone()?)));
     let ask = |(name, port): (String, String)| async move {
-        Some((name, timeout(DISK_PATIENCE + PATIENCE, files::report(&port)).await.ok()?.ok()?))
+        Some((name, timeout(DISK_TIMEOUT + TIMEOUT, files::report(&port)).await.ok()?.ok()?))
     };
     let questions: Vec<_> = ports.map(ask).collect();
     all(questions).await

@@ -30,7 +30,7 @@ pub enum Stall {
     Network,
     /// Its console output.
     Console,
-    /// Its instructions: it is stopped until its backup catches up.
+    /// Its instructions: it is stopped until its standby catches up.
     Guest,
 }
 
@@ -70,14 +70,14 @@ impl fmt::Display for Stall {
             Stall::Disk => "none of its disk requests has completed",
             Stall::Network => "its packets have been held",
             Stall::Console => "its output has been held",
-            Stall::Guest => "it has been stopped to let its backup catch up",
+            Stall::Guest => "it has been stopped to let its standby catch up",
         };
         write!(f, "{what} for {} s or more", STALL_TIME.as_secs())
     }
 }
 
-/// The stalls of the VMs in `view`. `figures` has a first status of each, and `patience` limits every later question.
-pub(super) async fn watch(view: &View, figures: &Figures, patience: Duration) -> BTreeMap<String, Stall> {
+/// The stalls of the VMs in `view`. `figures` has a first status of each, and `timeout` limits every later question.
+pub(super) async fn watch(view: &View, figures: &Figures, timeout: Duration) -> BTreeMap<String, Stall> {
     let mut watching = JoinSet::new();
     for (name, vm) in &view.vms {
         let Some(address) = vm.runner().map(|replica| replica.control.clone()) else { continue };
@@ -89,7 +89,7 @@ pub(super) async fn watch(view: &View, figures: &Figures, patience: Duration) ->
             while !stalls.is_empty() && began.elapsed() < STALL_TIME {
                 sleep(PAUSE).await;
                 // A replica that falls silent has shown no progress.
-                if let Ok(later) = Port::of(&name, &address).status(patience).await {
+                if let Ok(later) = Port::of(&name, &address).status(timeout).await {
                     stalls.retain(|stall| stall.lasts(&first, &later));
                 }
             }

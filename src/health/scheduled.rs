@@ -21,7 +21,7 @@ pub(super) async fn ask(sessions: &Arc<Sessions>, view: &View) -> anyhow::Result
 
 fn findings(row: &Row, check: Option<&Check>, now: u64) -> Vec<Finding> {
     let (owner, progress) = (|| row.owner.name().to_owned(), &row.progress);
-    let of_backup = match progress.failure.clone() {
+    let of_standby = match progress.failure.clone() {
         Some(Failure { host, error, .. }) => Some(Problem::ScheduledBackupFailed { owner: owner(), host, error }),
         None => row.is_overdue(now).then(|| {
             let host = progress.run.as_ref().map(|run| run.host.clone());
@@ -40,7 +40,7 @@ fn findings(row: &Row, check: Option<&Check>, now: u64) -> Vec<Finding> {
         Owner::Project(name) => Subject::Project(name),
         Owner::Vm(name) => Subject::Vm(name),
     };
-    of_backup.into_iter().chain(of_repository).map(|problem| Finding { subject: subject.clone(), problem }).collect()
+    of_standby.into_iter().chain(of_repository).map(|problem| Finding { subject: subject.clone(), problem }).collect()
 }
 
 #[cfg(test)]

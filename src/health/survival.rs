@@ -32,7 +32,7 @@ impl fmt::Display for Harm {
             Harm::NoCopy(volume) => write!(f, "volume {volume} has no copy"),
             Harm::VolumeWaits(volume) => write!(f, "volume {volume} waits"),
             Harm::VolumeFull(volume) => write!(f, "volume {volume} is full"),
-            Harm::NoQuorum(vm) => write!(f, "the log of {vm} has no quorum"),
+            Harm::NoQuorum(vm) => write!(f, "too few hosts can save the state of {vm}"),
         }
     }
 }

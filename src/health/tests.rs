@@ -66,15 +66,23 @@ fn cluster(hosts: usize) -> Observation {
     let log = Some(MachineLog { quorum: "2/3".parse().unwrap(), release_on: lockstep_replication::ReleaseOn::Both });
     let mut vm = Vm {
         register: Some(Claim { generation: 1, host: 1, host_name: "a".into(), shared_with: None, control: None }),
-        spec: Some(Versioned { is: VmSpec { backups: 1, memory_mib: 64, log, ..VmSpec::default() }, version: 0 }),
+        spec: Some(Versioned { is: VmSpec { standbys: 1, memory_mib: 64, log, ..VmSpec::default() }, version: 0 }),
         placement: Some(Versioned::default()),
-        sides: Vec::new(),
+        replicas: Vec::new(),
     };
     for (host, peer, role, state) in
         [("a", "b", Role::Primary, Phase::Protected), ("b", "a", Role::Backup, Phase::Following)]
     {
         let (peer, control) = (Some(peer.into()), host.into());
-        vm.sides.push(Replica { host: host.into(), role, state, generation: 1, peer, control, ..Replica::default() });
+        vm.replicas.push(Replica {
+            host: host.into(),
+            role,
+            state,
+            generation: 1,
+            peer,
+            control,
+            ..Replica::default()
+        });
         seen.figures
             .insert(host.into(), Ok(Box::new(Status { role, state, guest: GuestState::Running, ..Status::default() })));
     }
@@ -155,7 +163,7 @@ fn sized(hosts: usize, arbiters: usize, has_log: bool) -> Observation {
     let volume = seen.catalogue.volume_mut("data").unwrap();
     volume.nodes.truncate(hosts);
     volume.chain.members.truncate(hosts);
-    vm(&mut seen).sides.truncate(hosts);
+    vm(&mut seen).replicas.truncate(hosts);
     if has_log {
         seen.catalogue.logs = cluster(arbiters).catalogue.logs;
     } else {
@@ -281,8 +289,8 @@ fn the_loss_of_a_host_whose_disk_hangs_is_survived_although_it_runs_the_vm() {
     assert_eq!(dispensable(&after(hang)), "a");
     let restored = after(|seen| {
         hang(seen);
-        vm(seen).sides.pop();
-        (vm(seen).sides[0].role, status(seen, "a").role) = (Role::Unprotected, Role::Unprotected);
+        vm(seen).replicas.pop();
+        (vm(seen).replicas[0].role, status(seen, "a").role) = (Role::Unprotected, Role::Unprotected);
     });
     assert_eq!(dispensable(&restored), "a");
     let without_successor = after(|seen| {
@@ -316,7 +324,7 @@ fn safe_mode_is_a_notice_with_its_cause_and_its_remedy() {
     let cause = |has_diverged| Some(SafeModeCause { has_diverged, suspect: Some("java[7] has `rdtsc`".into()) });
     for (cause, text) in [
         (cause(false), "java[7] has `rdtsc`. For a lack of memory, raise --memory"),
-        (cause(true), "a backup has diverged (java[7] has `rdtsc`). A new boot ends it"),
+        (cause(true), "a standby has diverged (java[7] has `rdtsc`). A new boot ends it"),
         (None, "See lockstep events db"),
     ] {
         let health = after(|seen| {
@@ -391,14 +399,16 @@ fn a_vm_whose_writes_do_not_complete_is_stalled_and_no_loss_is_called_survived()
     stalled("disks of all its copies are full", |seen| {
         seen.sick_nodes.extend((1..=3).map(|it| (it, DiskHealth::Full)))
     });
-    stalled("its log has no quorum", |seen| seen.sick_nodes.extend([(2, DiskHealth::Hung), (3, DiskHealth::Full)]));
+    stalled("too few hosts can save its state", |seen| {
+        seen.sick_nodes.extend([(2, DiskHealth::Hung), (3, DiskHealth::Full)])
+    });
     stalled("its packets have been held", |seen| seen.stalls.extend([("db".into(), Stall::Network)]));
     stalled("it waits for an answer", |seen| status(seen, "a").waits_for = Some("an answer".into()));
 }
 
 #[test]
 fn a_vm_is_not_stalled_while_only_a_join_waits() {
-    let health = after(|seen| status(seen, "a").waits_for = Some("a pause (only a new backup waits)".into()));
+    let health = after(|seen| status(seen, "a").waits_for = Some("a pause (only a new standby waits)".into()));
     assert_ne!(health.vms["db"].state, VmState::Stalled);
 }
 
@@ -433,7 +443,7 @@ fn a_full_volume_is_the_only_outage_while_the_log_has_room() {
 #[track_caller]
 fn does_not_count_on_the_log_of_c(health: &Assessment) {
     says(health, Severity::Risk, "VM db: the copy of its log on c counts in no quorum");
-    says(health, Severity::Risk, "if a or b is lost now, the log of db has no quorum");
+    says(health, Severity::Risk, "if a or b is lost now, too few hosts can save the state of db");
     assert_eq!((dispensable(health).as_str(), health.survives, health.vms["db"].state), ("c", 0, VmState::Degraded));
 }
 
@@ -476,8 +486,8 @@ fn a_new_copy_of_a_log_counts_only_when_it_has_replaced_the_old_one() {
 #[test]
 fn the_progress_of_a_restore_is_shown() {
     let health = after(|seen| {
-        vm(seen).sides.remove(0);
-        vm(seen).sides[0].state = Phase::GoingLive;
+        vm(seen).replicas.remove(0);
+        vm(seen).replicas[0].state = Phase::GoingLive;
         status(seen, "b").waits_for = Some("the replay of its log: 75 % of 200 entries".into());
     });
     says(&health, Severity::Outage, "it waits for the replay of its log: 75 %");
@@ -495,9 +505,9 @@ fn after_the_loss_of_a_host_the_rest_works_and_is_at_risk() {
 fn a_replica_that_was_not_seen_to_work_is_not_counted() {
     let cut_off = || Some(ArbiterStatus { reachable: Some(false), ..ArbiterStatus::default() });
     assert_eq!(dispensable(&after(|seen| drop(seen.figures.insert("b".into(), Err(String::new()))))), "bc");
-    assert_eq!(dispensable(&after(|seen| drop(vm(seen).sides.pop()))), "bc");
+    assert_eq!(dispensable(&after(|seen| drop(vm(seen).replicas.pop()))), "bc");
     assert_eq!(dispensable(&after(|seen| status(seen, "b").arbiter = cut_off())), "bc");
-    // Without the arbiter, the primary cannot go on alone, but its backup can.
+    // Without the arbiter, the primary cannot go on alone, but its standby can.
     assert_eq!(dispensable(&after(|seen| status(seen, "a").arbiter = cut_off())), "ac");
     let health = after(|seen| drop(seen.figures.insert("a".into(), Err(String::new()))));
     assert_eq!((health.vms["db"].state, dispensable(&health).as_str()), (VmState::Unknown, ""));
@@ -506,17 +516,17 @@ fn a_replica_that_was_not_seen_to_work_is_not_counted() {
 #[test]
 fn a_vm_without_a_backup_survives_only_where_it_can_be_restored() {
     let alone = |seen: &mut Observation| {
-        vm(seen).sides.pop();
-        (vm(seen).sides[0].role, status(seen, "a").role) = (Role::Unprotected, Role::Unprotected);
+        vm(seen).replicas.pop();
+        (vm(seen).replicas[0].role, status(seen, "a").role) = (Role::Unprotected, Role::Unprotected);
     };
     let health = after(alone);
     assert_eq!((dispensable(&health).as_str(), health.has_trouble()), ("abc", true));
     let health = after(|seen| {
         alone(seen);
         let spec = &mut vm(seen).spec.as_mut().unwrap().is;
-        (spec.backups, spec.memory_mib) = (0, 1 << 20);
+        (spec.standbys, spec.memory_mib) = (0, 1 << 20);
     });
-    assert_eq!((dispensable(&health).as_str(), health.has_trouble()), ("bc", false), "its owner wants no backup");
+    assert_eq!((dispensable(&health).as_str(), health.has_trouble()), ("bc", false), "its owner wants no standby");
 }
 
 #[test]
@@ -526,7 +536,7 @@ fn a_failing_health_check_and_a_crash_are_trouble_and_a_stop_is_not() {
     for crashes in [0, 1] {
         let health = after(|seen| {
             let is = Placement { ended: Some("it has ended".into()), crashes, ..Placement::default() };
-            (vm(seen).sides, vm(seen).placement) = (Vec::new(), Some(Versioned { is, version: 0 }));
+            (vm(seen).replicas, vm(seen).placement) = (Vec::new(), Some(Versioned { is, version: 0 }));
         });
         assert_eq!((health.vms["db"].is_stopped, health.has_trouble()), (crashes == 0, crashes == 1));
     }
@@ -627,7 +637,7 @@ fn with_a_host_down_the_headline_has_the_services_the_cause_and_the_step_and_rep
         detail.text.contains("2 of 3 copies") && detail.text.contains("vm01, vm02, vm03 and 21 more"),
         "{detail:?}"
     );
-    let harm = "the arbiters have no majority; the logs of 25 VMs have no quorum";
+    let harm = "the arbiters have no majority; too few hosts can save the state of 25 VMs";
     assert_eq!(brief::harms(&health.machines["a"].if_lost), harm);
     assert_eq!(brief::losses(&health.findings), [format!("if a or b is lost now, {harm}")]);
 }
@@ -682,14 +692,14 @@ fn an_application_that_keeps_crashing_is_no_weakness_of_the_cluster_but_a_lost_v
     let with = |is: Placement| {
         let mut seen = with_vms(2);
         let db = vm(&mut seen);
-        (db.sides, db.placement) = (Vec::new(), Some(Versioned { is, version: 0 }));
+        (db.replicas, db.placement) = (Vec::new(), Some(Versioned { is, version: 0 }));
         let spec = &mut db.spec.as_mut().unwrap().is;
         (spec.restart, spec.guest) = (true, Some(Guest::default()));
         seen
     };
     let unrecorded = Placement { crashes: 3, boot: Some(0), primary: Some("a".into()), ..Placement::default() };
     let ended = Placement { ended: Some("the guest ended with code 1".into()), ..unrecorded.clone() };
-    let booting = Placement { boot: Some(1), backup: Some("b".into()), ..unrecorded.clone() };
+    let booting = Placement { boot: Some(1), standby: Some("b".into()), ..unrecorded.clone() };
     for placement in [unrecorded.clone(), ended.clone(), booting] {
         let seen = with(placement);
         let (health, said) = (assess(&seen), headline(&seen));

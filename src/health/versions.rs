@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 /// How long a process may take to answer.
-pub(super) const PATIENCE: Duration = Duration::from_secs(2);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The most bytes that are read of the answer to a four-letter word.
 const MAX_ANSWER: u64 = 16 << 20;
@@ -30,19 +30,20 @@ pub enum Kind {
     /// `lockstep store`.
     Store,
     /// A replica that protects a VM, or waits.
-    Backup,
+    #[serde(rename = "backup")]
+    Standby,
     /// A replica that runs a VM.
     Primary,
 }
 
 impl Kind {
-    /// Its name, which is also the subcommand that starts such a process.
+    /// What tables and messages call such a process.
     pub fn as_str(self) -> &'static str {
         match self {
             Kind::Arbiter => "arbiter",
             Kind::Agent => "agent",
             Kind::Store => "store",
-            Kind::Backup => "backup",
+            Kind::Standby => "standby",
             Kind::Primary => "primary",
         }
     }
@@ -73,7 +74,7 @@ impl ProcessVersion {
     pub fn check_release(&self) -> Result<(), Lack> {
         let role = match self.kind {
             Kind::Store => "storage node",
-            Kind::Backup | Kind::Primary => "replica",
+            Kind::Standby | Kind::Primary => "replica",
             Kind::Arbiter | Kind::Agent => self.kind.as_str(),
         };
         check_release(self.version.as_deref().unwrap_or_default(), role, &self.host)
@@ -91,8 +92,8 @@ pub fn of_records(view: &View) -> Vec<ProcessVersion> {
     let agents = view.hosts.values().filter_map(|host| host.record.as_ref());
     let mut all: Vec<_> = agents.map(|agent| listed(Kind::Agent, None, &agent.name, &agent.program)).collect();
     for (name, vm) in &view.vms {
-        for replica in &vm.sides {
-            let kind = if vm.runner() == Some(replica) { Kind::Primary } else { Kind::Backup };
+        for replica in &vm.replicas {
+            let kind = if vm.runner() == Some(replica) { Kind::Primary } else { Kind::Standby };
             all.push(listed(kind, Some(name), &replica.host, &replica.program));
         }
     }
@@ -116,7 +117,7 @@ pub async fn of_servers(arbiters: Vec<String>, catalogue: &Catalogue) -> Vec<Pro
         let (name, host) = (Some(number.to_string()), node.address.clone());
         asked.spawn(async move {
             let version =
-                timeout(PATIENCE, link::ask(Some(host.clone()), Caller::Version)).await.ok().and_then(Result::ok);
+                timeout(TIMEOUT, link::ask(Some(host.clone()), Caller::Version)).await.ok().and_then(Result::ok);
             Some(ProcessVersion { kind: Kind::Store, name, host, version })
         });
     }
@@ -126,11 +127,11 @@ pub async fn of_servers(arbiters: Vec<String>, catalogue: &Catalogue) -> Vec<Pro
 /// An arbiter's answer to one of ZooKeeper's four-letter words.
 pub async fn four_letters(address: &str, word: &str) -> Option<String> {
     let ask = async {
-        let mut stream = lockstep_transport::connect(address, Service::ArbiterClients, PATIENCE).await.ok()?;
+        let mut stream = lockstep_transport::connect(address, Service::ArbiterClients, TIMEOUT).await.ok()?;
         stream.write_all(word.as_bytes()).await.ok()?;
         let mut answer = String::new();
         stream.take(MAX_ANSWER).read_to_string(&mut answer).await.ok()?;
         Some(answer)
     };
-    timeout(PATIENCE, ask).await.ok()?
+    timeout(TIMEOUT, ask).await.ok()?
 }

@@ -28,7 +28,7 @@ use super::{safe_mode, services, snapshots};
 pub enum VmState {
     /// No host runs it.
     Down,
-    /// Its replicas wait: for a backup before the first start, for the arbiter, or for storage.
+    /// Its replicas wait: for a standby before the first start, for the arbiter, or for storage.
     Waiting,
     /// A host runs it, but its outputs or its writes do not complete.
     Stalled,
@@ -36,11 +36,11 @@ pub enum VmState {
     Unknown,
     /// It runs, and fails its health check.
     Unhealthy,
-    /// It runs without a backup.
+    /// It runs without a standby.
     Unprotected,
-    /// It runs, and its state is being sent to a backup.
+    /// It runs, and its state is being sent to a standby.
     Joining,
-    /// It has a backup, but its volume lacks copies, or it would not survive the loss of its host.
+    /// It has a standby, but its volume lacks copies, or it would not survive the loss of its host.
     Degraded,
     /// It works, and would survive the loss of its host.
     Protected,
@@ -114,13 +114,13 @@ pub(super) fn examine(
                 problems.extend(preemptions.map(|kind| Problem::Preemptions { bytes_per_s: kind.bytes_per_s }));
                 problems.extend(seen.snapshots.get(name).into_iter().flat_map(snapshots::problems));
                 problems.extend(case.shortages(runner).map(Problem::NearlyFull));
-                if runner.role != Role::Primary && case.wants_backup(runner) {
-                    problems.push(Problem::NoBackup { advice: advice.take() });
+                if runner.role != Role::Primary && case.wants_standby(runner) {
+                    problems.push(Problem::NoStandby { advice: advice.take() });
                 }
             }
             None if case.is_due() => {
                 problems.push(Problem::NotRunning { advice: advice.take() });
-                let successors = vm.sides.iter().filter(|replica| replica.state == Phase::GoingLive);
+                let successors = vm.replicas.iter().filter(|replica| replica.state == Phase::GoingLive);
                 problems.extend(successors.filter_map(|it| case.waits(it)).map(|reason| Problem::Waits { reason }));
                 // Such a VM is down with or without the next loss.
                 let is_own_fault = case.has_ended() || has_failed;
@@ -207,9 +207,9 @@ impl Case<'_> {
         !self.is_stopped() && (self.vm.spec.is_some() || self.vm.condition() == Condition::Waiting)
     }
 
-    fn wants_backup(&self, runner: &Replica) -> bool {
+    fn wants_standby(&self, runner: &Replica) -> bool {
         let is_of_a_pair = || self.status(runner).is_none_or(|status| status.arbiter.is_some());
-        self.vm.spec.as_ref().map_or_else(is_of_a_pair, |spec| spec.is.backups > 0)
+        self.vm.spec.as_ref().map_or_else(is_of_a_pair, |spec| spec.is.standbys > 0)
     }
 
     /// What does not work although a host runs the VM. Adds to `stopped` if the VM makes no progress.
@@ -254,25 +254,25 @@ impl Case<'_> {
         Some(Problem::NoFailover { host: replica.host.clone(), arbiter: arbiter.to_string() })
     }
 
-    /// Why the backup on `host` cannot be counted on.
+    /// Why the standby on `host` cannot be counted on.
     fn backup_problem(&self, host: &String) -> Option<Problem> {
-        let unfit = Problem::BackupUnfit { host: host.clone() };
-        let Some(backup) = self.vm.backups().find(|replica| replica.host == *host) else {
-            // A backup that reaches the arbiters has a record there.
+        let unfit = Problem::StandbyUnfit { host: host.clone() };
+        let Some(standby) = self.vm.standbys().find(|replica| replica.host == *host) else {
+            // A standby that reaches the arbiters has a record there.
             return (!self.seen.arbiters.is_empty()).then_some(unfit);
         };
-        let follows = self.status(backup).is_none_or(|status| {
+        let follows = self.status(standby).is_none_or(|status| {
             status.role == Role::Backup && matches!(status.state, Phase::Following | Phase::HandedOver)
         });
-        let is_fit = follows && !self.is_silent(backup) && self.machines.is_sound(host) && !self.is_cut_off(host);
-        self.no_failover(backup).or((!is_fit).then_some(unfit))
+        let is_fit = follows && !self.is_silent(standby) && self.machines.is_sound(host) && !self.is_cut_off(host);
+        self.no_failover(standby).or((!is_fit).then_some(unfit))
     }
 
     /// The hosts that the VM needs. Adds the problems that keep one of them from being counted.
     fn dependency(&self, runner: &Replica, problems: &mut Vec<Problem>) -> Dependency {
         let is_primary = self.status(runner).map_or(runner.role, |status| status.role) == Role::Primary;
         let peer =
-            runner.peer.as_ref().or(self.vm.backups().next().map(|replica| &replica.host)).filter(|_| is_primary);
+            runner.peer.as_ref().or(self.vm.standbys().next().map(|replica| &replica.host)).filter(|_| is_primary);
         let (own, peers) = (self.no_failover(runner), peer.and_then(|host| self.backup_problem(host)));
         let arbiter = self.status(runner).and_then(|status| status.arbiter.as_ref());
         let has_register = (self.vm.register.is_some() || runner.generation == 0)
@@ -290,7 +290,7 @@ impl Case<'_> {
         problems.extend(own.or(peers));
         Dependency {
             harm: Harm::VmDown(self.name.clone()),
-            // The finding about a missing backup says enough.
+            // The finding about a missing standby says enough.
             quorum: Quorum { machines, needed, is_redundant: is_primary },
             restorers: if can_be_replaced { self.restorers() } else { Vec::new() },
         }

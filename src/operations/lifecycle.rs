@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use super::orders::{Managed, Until};
 use super::protect::{Change, Mode, Request};
 use super::services::Interrupted;
-use super::stop::{VERDICT_PATIENCE, lacks_verdict};
+use super::stop::{END_RECORD_TIMEOUT, lacks_recorded_end};
 use super::update::stop_quietly;
 
 struct Unchanged;
@@ -42,12 +42,12 @@ pub fn bootable(managed: &Managed, name: &str) -> anyhow::Result<Vm> {
 }
 
 /// Waits until the agents have recorded what has become of a VM whose processes have just gone, as after `stop`.
-pub async fn await_verdict(managed: &Managed, name: &str) -> anyhow::Result<()> {
-    let is_open = |vm: &Vm| vm.sides.is_empty() && lacks_verdict(vm);
+pub async fn await_recorded_end(managed: &Managed, name: &str) -> anyhow::Result<()> {
+    let is_open = |vm: &Vm| vm.replicas.is_empty() && lacks_recorded_end(vm);
     let what = format!("the agents to record the end of `{name}`");
     let decided = managed.until(&what, |view| (!view.vms.get(name).is_some_and(is_open)).then_some(()));
     // Without agents, the caller says what it sees.
-    timeout(VERDICT_PATIENCE, decided).await.unwrap_or(Ok(()))
+    timeout(END_RECORD_TIMEOUT, decided).await.unwrap_or(Ok(()))
 }
 
 /// Starts a VM that has ended, for the page. Returns when the agents have the order. A thread then starts those of its
@@ -83,7 +83,7 @@ pub async fn begin_start(arbiter: ArbiterUri, name: String) -> anyhow::Result<St
 
 /// [`order_start`] for a VM that has ended, and whose boot needs no snapshot.
 async fn order_plain_start(managed: &Managed, name: &str) -> anyhow::Result<Vm> {
-    await_verdict(managed, name).await?;
+    await_recorded_end(managed, name).await?;
     ensure!(bootable(managed, name)?.has_ended(), "`{name}` has not ended");
     let spec = managed.specified(name)?.0.is;
     ensure!(
@@ -95,7 +95,7 @@ async fn order_plain_start(managed: &Managed, name: &str) -> anyhow::Result<Vm> 
 
 /// Lets the agents boot a VM if it has ended. Returns its state before that.
 pub async fn order_start(managed: &Managed, name: &str) -> anyhow::Result<Vm> {
-    await_verdict(managed, name).await?;
+    await_recorded_end(managed, name).await?;
     let before = bootable(managed, name)?;
     ensure!(
         !before.is_lost_for_good(),
@@ -114,14 +114,14 @@ pub async fn begin_removal(managed: &mut Managed, name: &str, grace: Option<Dura
     if grace.is_none() && view.unreadable_specs.contains_key(name) {
         view.check_spec(name)?;
     }
-    await_verdict(managed, name).await?;
+    await_recorded_end(managed, name).await?;
     let vm = managed.vm(&*managed.view()?, name)?.clone();
-    if !vm.sides.is_empty() || (vm.spec.is_some() && !vm.stays_down()) {
+    if !vm.replicas.is_empty() || (vm.spec.is_some() && !vm.stays_down()) {
         let grace = grace.with_context(|| format!("`{name}` has not ended: stop it first, or add --force"))?;
         ensure!(stop_quietly(managed, name, grace).await? == ExitCode::SUCCESS, "`{name}` is not removed");
-        let is_gone = |vm: Option<&Vm>| vm.is_none_or(|vm| vm.sides.is_empty()).then_some(());
+        let is_gone = |vm: Option<&Vm>| vm.is_none_or(|vm| vm.replicas.is_empty()).then_some(());
         managed.until(&format!("the processes of `{name}` to end"), |view| is_gone(view.vms.get(name))).await?;
-        await_verdict(managed, name).await?;
+        await_recorded_end(managed, name).await?;
     }
     let known = Known::read(lockstep_arbiter::catalogue::open(&managed.arbiter)?).await?;
     // If it is still down after that, the log is not that of a new boot.
@@ -154,7 +154,7 @@ pub async fn finish_removal(managed: &mut Managed, name: &str) -> anyhow::Result
 }
 
 fn check_down(name: &str, vm: &Vm) -> anyhow::Result<()> {
-    let is_down = vm.sides.is_empty() && (vm.spec.is_none() || vm.stays_down());
+    let is_down = vm.replicas.is_empty() && (vm.spec.is_none() || vm.stays_down());
     ensure!(is_down, "`{name}` is not removed: it has been started again, or no agent has recorded its end");
     Ok(())
 }

@@ -35,10 +35,10 @@ use crate::volumes;
 /// service may publish.
 const PORTS: [u16; 4] = [27_710, 27_711, 27_720, 27_730];
 /// How long the daemon may take to start. After a reboot, the records of the old processes must expire.
-const START_PATIENCE: Duration = Duration::from_secs(60);
-/// The time between two looks of a command that waits for that, and between two of the daemon.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
-const DAEMON_LOOK_EVERY: Duration = Duration::from_millis(500);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time between two polls of a command that waits for that, and between two of the daemon.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const DAEMON_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the daemon waits for the next command when no VM runs.
 const LINGER: Duration = Duration::from_secs(3);
 /// The shortest time between two starts of one of its processes.
@@ -129,13 +129,13 @@ impl Host {
     /// Waits until the agent and the storage node run, and no record is of a process that has gone.
     async fn await_ready(&self) -> anyhow::Result<Managed> {
         while !self.arbiter_listens()? {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         let managed = Managed::open(&self.arbiter()?).await?;
         let is_current = |view: &View| {
             let mut agents = view.hosts.values().filter_map(|host| host.record.as_ref());
             agents.any(|agent| agent.process.runs_here())
-                && view.vms.values().flat_map(|vm| &vm.sides).all(|replica| replica.process.runs_here())
+                && view.vms.values().flat_map(|vm| &vm.replicas).all(|replica| replica.process.runs_here())
         };
         let known = Known::read(lockstep_arbiter::catalogue::open(&managed.arbiter)?).await?;
         loop {
@@ -144,7 +144,7 @@ impl Host {
             if has_node && managed.view().is_ok_and(|view| is_current(&view)) {
                 return Ok(managed);
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
             known.renew().await?;
         }
     }
@@ -163,7 +163,7 @@ pub async fn open() -> anyhow::Result<(Managed, InUse)> {
         note!("{text}");
     }
     host.start(&["compose".into(), "serve".into()], Lifetime::OutlivesParent)?;
-    let ready = timeout(START_PATIENCE, host.await_ready()).await.context("it takes too long").flatten();
+    let ready = timeout(START_TIMEOUT, host.await_ready()).await.context("it takes too long").flatten();
     let log = host.0.join("log");
     let managed = ready.with_context(|| format!("this machine's agent does not start (see {})", log.display()))?;
     if is_new
@@ -245,7 +245,7 @@ fn takes(lock: &File) -> io::Result<bool> {
 fn is_busy(view: &View) -> bool {
     view.vms
         .values()
-        .any(|vm| !vm.sides.is_empty() || (vm.spec.is_some() && !vm.stays_down() && !vm.is_lost_for_good()))
+        .any(|vm| !vm.replicas.is_empty() || (vm.spec.is_some() && !vm.stays_down() && !vm.is_lost_for_good()))
 }
 
 /// Whether the agent has yet to stop a stand-in in Docker.
@@ -289,7 +289,7 @@ pub async fn serve() -> anyhow::Result<()> {
             commands_lock.unlock()?;
         }
         tokio::select! {
-            () = sleep(if following.is_some() { DAEMON_LOOK_EVERY } else { LOOK_EVERY }) => {}
+            () = sleep(if following.is_some() { DAEMON_POLL_INTERVAL } else { POLL_INTERVAL }) => {}
             _ = &mut stop => {
                 shutdown::await_lock(&host.shutdown_lock()).await;
                 break;

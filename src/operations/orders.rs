@@ -9,12 +9,12 @@ use lockstep_arbiter::ensemble::ELECTION;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::records::Replica;
 use lockstep_cluster::records::placement::Placement;
-use lockstep_cluster::scheduling::advice::{advice, boot_command, lacks_first_backup, warn_of_first_backup};
+use lockstep_cluster::scheduling::advice::{advice, boot_command, lacks_first_standby, warn_of_first_standby};
 use lockstep_cluster::scheduling::filter::{Fitting, PlacementError, Wanted};
 use lockstep_cluster::scheduling::lan;
 use lockstep_cluster::scheduling::scheduler::boots_alone;
 use lockstep_cluster::scheduling::times::{Times, boots};
-use lockstep_cluster::state::replica_status::REPLICA_PATIENCE;
+use lockstep_cluster::state::replica_status::REPLICA_TIMEOUT;
 use lockstep_cluster::state::watcher::Following;
 use lockstep_cluster::state::writer::{Writer, Written};
 use lockstep_cluster::state::{Condition, Versioned, View, Vm, addresses, consoles, reader, safe_mode};
@@ -47,11 +47,11 @@ pub struct Managed {
 /// What to wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Until {
-    /// The VM runs, with the specified number of backups. After a reboot it may have none, if no host can be one.
+    /// The VM runs, with the specified number of standbys. After a reboot it may have none, if no host can be one.
     AsSpecified,
     /// The VM runs on the hosts that the user wants.
     Moved,
-    /// The VM has neither a primary nor a backup, or a guest runs that has booted after this generation.
+    /// The VM has neither a primary nor a standby, or a guest runs that has booted after this generation.
     Stopped(u64),
 }
 
@@ -120,13 +120,13 @@ impl Managed {
         Ok(())
     }
 
-    /// Waits until `look` finds something in the state. `what`: what that is, for messages.
-    pub async fn until<T>(&self, what: &str, look: impl Fn(&View) -> Option<T>) -> anyhow::Result<T> {
+    /// Waits until `poll` finds something in the state. `what`: what that is, for messages.
+    pub async fn until<T>(&self, what: &str, poll: impl Fn(&View) -> Option<T>) -> anyhow::Result<T> {
         let (mut views, mut wait) = (self.following.views(), Wait::default());
         wait.set(Some(what.into()));
         let mut interrupted = std::pin::pin!(lockstep_hypervisor::process::signalled());
         loop {
-            if let Some(found) = views.borrow_and_update().as_ref().ok().and_then(|seen| look(&seen.view)) {
+            if let Some(found) = views.borrow_and_update().as_ref().ok().and_then(|seen| poll(&seen.view)) {
                 return Ok(found);
             }
             tokio::select! {
@@ -239,8 +239,8 @@ impl Managed {
                     if line != reported && !self.is_quiet && is_sure && !is_young {
                         lockstep_hypervisor::output::print(&format!("{line}\n"))?;
                         reported = line;
-                        if let Some((spec, reasons)) = vm.spec.as_ref().zip(lacks_first_backup(&seen.view, name)) {
-                            warn_of_first_backup(name, &spec.is, &reasons);
+                        if let Some((spec, reasons)) = vm.spec.as_ref().zip(lacks_first_standby(&seen.view, name)) {
+                            warn_of_first_standby(name, &spec.is, &reasons);
                         }
                     }
                     if until == Until::AsSpecified {
@@ -272,7 +272,7 @@ impl Managed {
 
 /// What a replica says of its guest. Its record changes before that starts, and only when the last outputs have left.
 pub(super) async fn guest_state(runner: &Replica) -> Option<GuestState> {
-    Some(runner.port().status(REPLICA_PATIENCE).await.ok()?.guest)
+    Some(runner.port().status(REPLICA_TIMEOUT).await.ok()?.guest)
 }
 
 /// Whether a replica says that its guest has started, and not ended.
@@ -280,7 +280,7 @@ async fn guest_runs(runner: &Replica) -> bool {
     guest_state(runner).await.is_some_and(|state| !matches!(state, GuestState::Starting | GuestState::Ended(_)))
 }
 
-/// Whether a VM runs without a backup, and the agents have no host to try for one.
+/// Whether a VM runs without a standby, and the agents have no host to try for one.
 fn stays_alone(view: &View, name: &str, vm: &Vm) -> bool {
     let (Some(runner), Some(spec), Some(placement)) = (vm.runner(), &vm.spec, &vm.placement) else { return false };
     let wanted = Wanted { vm: name, spec: &spec.is, other: Some(&runner.host) };
@@ -296,7 +296,7 @@ fn arrived(vm: &Vm, before: &Vm, name: &str, until: Until, has_run: bool) -> any
     let placement = vm.placement.as_ref().map(|placement| &placement.is);
     if let Until::Stopped(generation) = until {
         let boot = placement.and_then(|placement| placement.boot).unwrap_or(0);
-        return Ok(vm.sides.is_empty() || (vm.runner().is_some() && boot >= generation));
+        return Ok(vm.replicas.is_empty() || (vm.runner().is_some() && boot >= generation));
     }
     let Some(spec) = &vm.spec else { bail!("`{name}` is no longer managed by the agents") };
     if let Some(placement) = placement {
@@ -338,10 +338,10 @@ fn arrived(vm: &Vm, before: &Vm, name: &str, until: Until, has_run: bool) -> any
             bail!("`{name}` was lost right after its boot (lockstep events {name})");
         }
     }
-    let settled = match (spec.is.backups, vm.runner()) {
+    let settled = match (spec.is.standbys, vm.runner()) {
         (_, None) => false,
         // The other host may not know yet that it is not wanted.
-        (0, Some(replica)) => replica.role == Role::Unprotected && vm.backups().next().is_none(),
+        (0, Some(replica)) => replica.role == Role::Unprotected && vm.standbys().next().is_none(),
         (_, Some(_)) => vm.condition() == Condition::Protected,
     };
     let placed = placement.is_some_and(|placement| placement.wish.is_none() && placement.leaving.is_none());
@@ -372,8 +372,8 @@ fn describe(view: &View, name: &str, vm: &Vm, awaits_boot: bool) -> String {
                 part(replica.peer.as_ref())
             )
         }
-        (Some(replica), _) => match placement.and_then(|placement| placement.backup.as_ref()) {
-            Some(backup) => format!("runs on {}, unprotected; a backup starts on {backup}", replica.host),
+        (Some(replica), _) => match placement.and_then(|placement| placement.standby.as_ref()) {
+            Some(standby) => format!("runs on {}, unprotected; a standby starts on {standby}", replica.host),
             None => format!("runs on {}, unprotected", replica.host),
         },
         (None, _) if boots(vm) && boots_alone(vm) => {
@@ -381,8 +381,8 @@ fn describe(view: &View, name: &str, vm: &Vm, awaits_boot: bool) -> String {
         }
         (None, _) if boots(vm) => {
             let on = placement.and_then(|placement| placement.primary.as_ref());
-            match placement.and_then(|placement| placement.backup.as_ref()) {
-                Some(backup) => format!("waits on {} for its backup on {backup}", part(on)),
+            match placement.and_then(|placement| placement.standby.as_ref()) {
+                Some(standby) => format!("waits on {} for its standby on {standby}", part(on)),
                 None => format!("waits on {}", part(on)),
             }
         }
@@ -398,7 +398,7 @@ fn describe(view: &View, name: &str, vm: &Vm, awaits_boot: bool) -> String {
         placement.and_then(|placement| placement.out.last()).map(|out| format!(" ({}: {})", out.host, out.text));
     let trouble = trouble.filter(|_| vm.condition() != Condition::Protected).unwrap_or_default();
     // The remedies for that are printed only once.
-    let lack = lacks_first_backup(view, name).map(|_| "no host can be its first backup".to_owned());
+    let lack = lacks_first_standby(view, name).map(|_| "no host can be its first standby".to_owned());
     match lack.or_else(|| advice(view, name).filter(|_| !has_claimed)) {
         Some(advice) => format!("{text}{trouble}: {advice}"),
         None => format!("{text}{trouble}"),
@@ -416,11 +416,12 @@ mod tests {
     fn a_vm_that_is_starting_is_not_said_to_run_nowhere() {
         let mut view = View::default();
         view.hosts.entry("a".into()).or_default().record = Some(Host { capacity_mib: 1000, ..Host::default() });
-        let spec = Some(Versioned { is: VmSpec { backups: 0, ..VmSpec::default() }, version: 0 });
+        let spec = Some(Versioned { is: VmSpec { standbys: 0, ..VmSpec::default() }, version: 0 });
         let mut says = |placement: Option<Placement>, generation: u64, awaits_boot| {
             let claim = Claim { generation, host: 1, host_name: "a".into(), shared_with: None, control: None };
             let placement = placement.map(|is| Versioned { is, version: 0 });
-            let vm = Vm { register: (generation > 0).then_some(claim), spec: spec.clone(), placement, sides: vec![] };
+            let vm =
+                Vm { register: (generation > 0).then_some(claim), spec: spec.clone(), placement, replicas: vec![] };
             view.vms.insert("vm".into(), vm.clone());
             describe(&view, "vm", &vm, awaits_boot)
         };

@@ -101,7 +101,7 @@ impl Interrupted {
             shown.iter().find(|it| it.name == *name).map_or_else(|| !program.is_job(name), |it| it.is_running)
         });
         let was_stopped = vm.has_ended() && vm.placement.as_ref().is_some_and(|it| !it.is.has_crashed());
-        if vm.sides.is_empty() && !was_stopped {
+        if vm.replicas.is_empty() && !was_stopped {
             for Container { name, .. } in skipped.drain(..) {
                 note!(
                     "`{name}` has no `restart` policy and may have done its job, so it stays down (lockstep compose \

@@ -19,7 +19,7 @@ use super::orders::{Managed, Until, guest_state};
 use super::services::unmark_finished;
 
 /// How long the agents may take to record the end of a guest.
-pub(super) const VERDICT_PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const END_RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Replicas that outlast their stop by this long are named.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a stop waits for a guest that is about to start.
@@ -57,7 +57,7 @@ pub(super) async fn stop_guest(name: &str, managed: &Managed, grace: Duration) -
                         // A replica whose guest has just ended refuses, and keeps its record for a moment.
                         let what = format!("the end of `{name}`");
                         let ended = managed.until(&what, |view| is_over(view).then_some(()));
-                        timeout(VERDICT_PATIENCE, ended).await.unwrap_or(Ok(()))?;
+                        timeout(END_RECORD_TIMEOUT, ended).await.unwrap_or(Ok(()))?;
                     }
                     // Otherwise it has ended by itself, or another host has taken over.
                     if !is_over(&*managed.view()?) {
@@ -112,15 +112,15 @@ async fn await_start(name: &str, runner: &Replica) {
 fn warn_of_remaining(name: &str, managed: &Managed) {
     let Ok(view) = managed.view() else { return };
     let Some(vm) = view.vms.get(name) else { return };
-    // Its backup can take over and end the guest with its writes.
-    for replica in vm.sides.iter().filter(|&replica| vm.runner().is_none_or(|runner| runner == replica)) {
+    // Its standby can take over and end the guest with its writes.
+    for replica in vm.replicas.iter().filter(|&replica| vm.runner().is_none_or(|runner| runner == replica)) {
         let (pid, host) = (replica.process.pid, &replica.host);
         note!("`{name}` still has process {pid} on {host}. If its guest hangs, kill that and repeat this command");
     }
 }
 
 /// Whether the agents have not recorded what has become of a VM's newest generation.
-pub(crate) fn lacks_verdict(vm: &Vm) -> bool {
+pub(crate) fn lacks_recorded_end(vm: &Vm) -> bool {
     let Some(placement) = vm.placement.as_ref().map(|placement| &placement.is) else { return false };
     !vm.has_ended() && ![placement.boot, placement.restore, placement.lost].contains(&Some(vm.generation()))
 }
@@ -130,11 +130,11 @@ async fn await_report(name: &str, managed: &Managed) -> anyhow::Result<()> {
     let is_due = |view: &View| {
         let Some(vm) = view.vms.get(name) else { return false };
         let host = vm.placement.as_ref().and_then(|placement| view.hosts.get(placement.is.primary.as_ref()?));
-        let may_run = vm.runner().is_some() || vm.sides.iter().any(|replica| replica.role == Role::Waiting);
-        !may_run && lacks_verdict(vm) && host.is_some_and(|host| host.record.is_some())
+        let may_run = vm.runner().is_some() || vm.replicas.iter().any(|replica| replica.role == Role::Waiting);
+        !may_run && lacks_recorded_end(vm) && host.is_some_and(|host| host.record.is_some())
     };
     let what = format!("the agents to record the end of `{name}`");
-    timeout(VERDICT_PATIENCE, managed.until(&what, |view| (!is_due(view)).then_some(()))).await.unwrap_or(Ok(()))
+    timeout(END_RECORD_TIMEOUT, managed.until(&what, |view| (!is_due(view)).then_some(()))).await.unwrap_or(Ok(()))
 }
 
 /// Ends the retries of a failed restore, and waits for the one that is under way. If that succeeds, the VM runs on.
@@ -142,7 +142,7 @@ pub(super) async fn end_restores(name: &str, managed: &Managed, vm: &Vm) -> anyh
     if let Some((spec, placement)) = vm.spec.as_ref().zip(vm.placement.as_ref())
         && keep_down(name, managed, spec, placement).await?
     {
-        let is_over = |vm: &Vm| vm.sides.is_empty() || vm.runner().is_some();
+        let is_over = |vm: &Vm| vm.replicas.is_empty() || vm.runner().is_some();
         let what = format!("the end of the last restore of `{name}`");
         managed.until(&what, |view| view.vms.get(name).is_none_or(is_over).then_some(())).await?;
     }

@@ -16,8 +16,8 @@ use lockstep_service::settings::Settings;
 use super::life_cycle::LifeCycle;
 use super::{Stack, awaited_text, pod};
 
-/// The time between two looks at a VM.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// The time between two polls at a VM.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a service without a health check may take to open its port.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -48,9 +48,9 @@ impl Stack<'_> {
                     (true, true) | (false, false) => Ok(()),
                 }
             };
-            let patience = self.patience.unwrap_or(Duration::MAX);
-            let waited = tokio::time::timeout(patience, Box::pin(wait)).await;
-            match waited.ok().with_context(|| format!("`{other}` is not ready after {patience:?}")).flatten() {
+            let timeout = self.timeout.unwrap_or(Duration::MAX);
+            let waited = tokio::time::timeout(timeout, Box::pin(wait)).await;
+            match waited.ok().with_context(|| format!("`{other}` is not ready after {timeout:?}")).flatten() {
                 Err(error) if !dependency.is_required => note!("warning: `{}` starts although {error}", service.name),
                 result => result.with_context(|| format!("`{}` does not start", service.name))?,
             }
@@ -77,7 +77,7 @@ impl Stack<'_> {
                 }
             }
             tokio::select! {
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
                 word = wait.notice() => self.announce(word),
             }
         }
@@ -105,7 +105,7 @@ impl Stack<'_> {
             if let Some(conflict) = own.filter(|status| status.exit_status != 0).find_map(pod::conflict) {
                 bail!("{conflict}: let one of them use another");
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }

@@ -55,7 +55,7 @@ impl Stack<'_> {
         let status = stop_quietly(&mut self.connect().await?, vm, grace).await?;
         ensure!(status == ExitCode::SUCCESS, "`{vm}` may still run");
         self.managed.renewed().await?;
-        lifecycle::await_verdict(&self.managed, vm).await
+        lifecycle::await_recorded_end(&self.managed, vm).await
     }
 
     /// Stops a VM unless it stays down anyway.

@@ -9,8 +9,8 @@ use lockstep_docker::api::exit_code;
 
 use super::{Stack, pod};
 
-/// The time between two looks. A pod's kernel must be asked.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// The time between two polls. A pod's kernel must be asked.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The status of a service whose VM has ended without one: that of a process that was killed.
 const KILLED: u8 = 137;
 
@@ -57,7 +57,7 @@ impl Stack<'_> {
                     None => {}
                 }
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -91,7 +91,7 @@ impl Stack<'_> {
         // That lets later comparisons find the file on this computer.
         lockstep_machine::machine::root_image::open(&file)?;
         let change = NewRoot { old: image.id, new: RootId::of(&file)? };
-        protect::send(&*self.managed.view()?, &Image { id: change.new, ..image }, &file).await?;
+        protect::send(&*self.managed.view()?, vm, &Image { id: change.new, ..image }, &file).await?;
         let request = Request::new(vm, Mode::NextBoot, &change);
         self.managed.write(async |managed| request.write(managed).await).await?;
         note!("`{vm}` gets a new copy of {path}");

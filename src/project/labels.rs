@@ -47,7 +47,7 @@ impl Stack<'_> {
         }
         let is_wide = |it: &Listing| it.project == self.project.name && it.socket_shows_all == Some(true);
         for (vm, _) in rows.iter().filter(|(_, row)| row.services.iter().any(is_wide)) {
-            let mut replicas = view.vms.get(vm).into_iter().flat_map(|vm| &vm.sides);
+            let mut replicas = view.vms.get(vm).into_iter().flat_map(|vm| &vm.replicas);
             if let Some(old) = replicas.find(|replica| replica.program.starts_with("0.6.")) {
                 note!("warning: `{vm}` has release 0.6 on {}, which ignores `docker_socket: all`", old.host);
             }

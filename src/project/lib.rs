@@ -107,7 +107,7 @@ pub struct Stack<'a> {
     /// For each pod, what its services hold while they boot or stop it.
     turns: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// How long a service waits for a dependency.
-    patience: Option<Duration>,
+    timeout: Option<Duration>,
     /// Whether a service that exits at once has started all the same.
     expects_exits: bool,
     /// Only `up` has one.
@@ -212,8 +212,8 @@ impl<'a> Stack<'a> {
             }
             false => project.in_docker.services.keys().cloned().collect(),
         };
-        let (announced, turns, patience, expects_exits, safeguard, engine) = Default::default();
-        Ok(Stack { project, managed, lone, announced, turns, patience, expects_exits, safeguard, in_docker, engine })
+        let (announced, turns, timeout, expects_exits, safeguard, engine) = Default::default();
+        Ok(Stack { project, managed, lone, announced, turns, timeout, expects_exits, safeguard, in_docker, engine })
     }
 
     fn owner(&self) -> Owner {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lockstep_cluster::scheduling::advice::unreachable;
-use lockstep_health::{Problem, Subject, look_and_assess};
+use lockstep_health::{Problem, Subject, observe_and_assess};
 use lockstep_hypervisor::status::{GuestState, Health};
 use lockstep_operations::logs::show::{Showing, show_until};
 use serde::Serialize;
@@ -73,7 +73,7 @@ impl Stack<'_> {
     /// Lists the VMs of the `named` services, or all of the project.
     pub(super) async fn list_vms(&self, named: &[String]) -> anyhow::Result<Vec<Listed>> {
         let vms = self.vms(named)?;
-        let (seen, assessment) = look_and_assess(self.arbiter()).await?;
+        let (seen, assessment) = observe_and_assess(self.arbiter()).await?;
         let of_project = assessment.about(Subject::Project(self.project.name.clone()));
         let backup_problems = Vec::from_iter(of_project.map(|finding| finding.problem.to_string()));
         let listed = |(name, service): (String, String)| {

@@ -27,7 +27,7 @@ use super::Stack;
 /// ext4 leaves so many bytes before its superblock to a boot loader.
 const RECORD_BYTES: usize = 1024;
 /// How long a volume may take to tell what it was copied from.
-const READ_PATIENCE: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A directory of the host, and its volume.
 pub(super) struct Directory<'a> {
@@ -145,7 +145,7 @@ impl Origin {
 async fn first_block(known: &Known, volume: &str) -> anyhow::Result<Vec<u8>> {
     let number = known.newest().catalogue.volume(volume)?.number;
     let read = async { ChainVolume::open(known.clone(), number, None).await?.read(0, BLOCK_BYTES as u32).await };
-    Ok(tokio::time::timeout(READ_PATIENCE, read).await.context("the volume does not answer")??[..].to_vec())
+    Ok(tokio::time::timeout(READ_TIMEOUT, read).await.context("the volume does not answer")??[..].to_vec())
 }
 
 /// The directories of the host that are copied into a service's image.

@@ -25,9 +25,9 @@ use tokio::time::Instant;
 use super::Stack;
 
 /// How long a guest may take to answer. It may be paused.
-pub(super) const ANSWER_PATIENCE: Duration = Duration::from_secs(15);
-/// The time between two looks at a container.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The time between two polls at a container.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) type Status = pod::Status<String>;
 
@@ -81,7 +81,7 @@ impl Stack<'_> {
     ) -> anyhow::Result<Vec<Status>> {
         let hosts = consoles::follow_registered(vm, self.arbiter()).await?;
         let answer =
-            match (Order { verb: order, container: service, argument }).give(Some(vm), hosts, ANSWER_PATIENCE).await {
+            match (Order { verb: order, container: service, argument }).give(Some(vm), hosts, ANSWER_TIMEOUT).await {
                 Err(OrderError::Refused(text, status)) => return Err(old_guests::refusal(vm, order, &text, status)),
                 answer => answer.with_context(|| format!("`{vm}` does not answer"))?,
             };
@@ -124,7 +124,7 @@ impl Stack<'_> {
         }
         let (mut status, since) = (find(self.order(vm, pod::START, service, 0).await?, vm, service)?, Instant::now());
         while status.phase == Phase::Running && status.ends_in_a_row == 0 && since.elapsed() < STARTED_AFTER {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             status = self.status(vm, service).await?;
         }
         let has_failed = status.ends_in_a_row > 0 && status.exit_status != 0;

@@ -12,13 +12,13 @@ use tokio::time::{Instant, sleep};
 use super::Stack;
 
 /// How long a port may stay with a VM that has just ended, and until an agent has tried it again and reported that.
-const PATIENCE: Duration = Duration::from_secs(3);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-async fn within_patience(check: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
+async fn within_timeout(check: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
     let since = Instant::now();
-    while check().is_err() && since.elapsed() < PATIENCE {
-        sleep(LOOK_EVERY).await;
+    while check().is_err() && since.elapsed() < TIMEOUT {
+        sleep(POLL_INTERVAL).await;
     }
     check()
 }
@@ -40,7 +40,7 @@ impl Stack<'_> {
             }
             Ok(())
         };
-        if self.lone.is_some() { within_patience(check).await } else { Ok(()) }
+        if self.lone.is_some() { within_timeout(check).await } else { Ok(()) }
     }
 
     /// After a start: fails if every host reports that it cannot open a port of the VM, and warns if some do.
@@ -56,7 +56,7 @@ impl Stack<'_> {
             }
             Ok(())
         };
-        let (Err(_), Ok(view)) = (within_patience(is_settled).await, self.managed.view()) else { return Ok(()) };
+        let (Err(_), Ok(view)) = (within_timeout(is_settled).await, self.managed.view()) else { return Ok(()) };
         let agents = Vec::from_iter(view.hosts.values().filter_map(|host| host.record.as_ref()));
         let reasons = agents.iter().filter_map(|it| Some(format!("on {}: {}", it.name, it.unreachable.get(vm)?)));
         let reasons = Vec::from_iter(reasons);

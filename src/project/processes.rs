@@ -11,7 +11,7 @@ use lockstep_machine::os::clock::wall_clock_ns;
 
 use super::Stack;
 use super::listing::{Listed, State};
-use super::pod::ANSWER_PATIENCE;
+use super::pod::ANSWER_TIMEOUT;
 
 /// A process in a service.
 #[derive(Clone, Debug)]
@@ -73,17 +73,15 @@ impl Stack<'_> {
             }
             let container = self.life_cycle(vm)?.container(service).unwrap_or_default();
             let hosts = consoles::follow_registered(vm, self.arbiter()).await?;
-            let answer = match (Order { verb: PROCESSES, container, argument: 0 })
-                .give(Some(vm), hosts, ANSWER_PATIENCE)
-                .await
-            {
-                // It has just ended.
-                Err(OrderError::Refused(_, Some(1))) => continue,
-                Err(OrderError::Refused(text, _)) if text.contains(PROCESSES) || text.starts_with("cannot run") => {
-                    bail!("the kernel of `{vm}` is too old to list its processes: {}", self.command("restart", vm))
-                }
-                answer => answer.with_context(|| format!("`{vm}` does not answer"))?,
-            };
+            let answer =
+                match (Order { verb: PROCESSES, container, argument: 0 }).give(Some(vm), hosts, ANSWER_TIMEOUT).await {
+                    // It has just ended.
+                    Err(OrderError::Refused(_, Some(1))) => continue,
+                    Err(OrderError::Refused(text, _)) if text.contains(PROCESSES) || text.starts_with("cannot run") => {
+                        bail!("the kernel of `{vm}` is too old to list its processes: {}", self.command("restart", vm))
+                    }
+                    answer => answer.with_context(|| format!("`{vm}` does not answer"))?,
+                };
             let processes = answer.lines().map(|line| Process::parse(service, line)).collect::<Option<Vec<_>>>();
             all.extend(processes.with_context(|| format!("the answer of `{vm}` is not valid"))?);
         }

@@ -29,9 +29,9 @@ impl Stack<'_> {
 
     /// Records the end of a VM that went down with a lone machine. No other host can have it.
     pub(super) async fn settle_loss(&self, vm: &str) -> anyhow::Result<()> {
-        lifecycle::await_verdict(&self.managed, vm).await?;
+        lifecycle::await_recorded_end(&self.managed, vm).await?;
         let state = self.state_of(vm)?;
-        if self.lone.is_some() && state.sides.is_empty() && !state.has_ended() {
+        if self.lone.is_some() && state.replicas.is_empty() && !state.has_ended() {
             self.stop_vm(vm, GRACE).await?;
         }
         Ok(())

@@ -61,7 +61,7 @@ pub struct Up {
     /// Whether the anonymous volumes of the named services are deleted, so that they start from their images again.
     pub renews_anonymous_volumes: bool,
     /// How long a service waits for each of its dependencies.
-    pub patience: Option<Duration>,
+    pub timeout: Option<Duration>,
     /// Where the data of directories come from, if that is in doubt.
     pub data_from: Vec<DataChoice>,
     /// Whether the schedule of snapshots stays as it is.
@@ -200,7 +200,7 @@ impl<'a> Plan<'a> {
     /// Carries it out.
     pub async fn run(&mut self) -> anyhow::Result<Stack<'a>> {
         let mut stack = Stack::open(self.project, self.arbiter).await?;
-        stack.patience = self.options.patience.filter(|patience| !patience.is_zero());
+        stack.timeout = self.options.timeout.filter(|timeout| !timeout.is_zero());
         stack.expects_exits = self.options.expects_exits;
         if self.arriving.is_none() {
             stack.settle_move().await?;

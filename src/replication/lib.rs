@@ -386,7 +386,7 @@ impl fmt::Display for Suspicion {
         match self {
             Suspicion::Silence { silence_ns } => write!(f, "nothing received for {} ms", silence_ns / 1_000_000),
             Suspicion::Closed => write!(f, "the connection was closed"),
-            Suspicion::Diverged { entry, text } => write!(f, "the backup diverged at entry {entry}: {text}"),
+            Suspicion::Diverged { entry, text } => write!(f, "the standby diverged at entry {entry}: {text}"),
             Suspicion::Refused(refusal) => write!(f, "the other host refused: {refusal}"),
             Suspicion::Left(Goodbye::Ended { entries }) => write!(f, "the guest ended after {entries} entries"),
             Suspicion::Left(Goodbye::Operator) => write!(f, "the other host was stopped by its operator"),

@@ -358,7 +358,7 @@ impl fmt::Display for Refusal {
                 write!(f, "protocol version {theirs} meets version {ours}; upgrade one release at a time")
             }
             Refusal::Role(Role::Primary) => write!(f, "both sides are primaries; start one as `lockstep backup`"),
-            Refusal::Role(Role::Backup) => write!(f, "both sides are backups; start one as `lockstep primary`"),
+            Refusal::Role(Role::Backup) => write!(f, "both sides are standbys; start one as `lockstep primary`"),
             Refusal::Vm(Wanted { ours, theirs }) => write!(f, "VM `{theirs}` meets VM `{ours}`"),
             Refusal::Cpu(Wanted { ours, theirs }) => {
                 write!(
@@ -371,7 +371,7 @@ impl fmt::Display for Refusal {
             Refusal::Times { heartbeat_ns, timeout_ns } => {
                 write!(f, "the time-out of {timeout_ns} ns must be at least two heartbeats of {heartbeat_ns} ns")
             }
-            Refusal::Busy => write!(f, "the primary is busy with another backup"),
+            Refusal::Busy => write!(f, "the primary is busy with another standby"),
             Refusal::Outdated(host) => {
                 write!(f, "the replica of {host} runs a release before 0.8: install 0.8 there first")
             }

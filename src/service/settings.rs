@@ -510,10 +510,10 @@ impl Change for Settings<'_> {
             Restart::OnFailure(most) => (true, most.filter(|most| *most > 0).map(RestartPolicy::AtMost)),
         };
         if self.is_alone {
-            spec.backups = 0;
+            spec.standbys = 0;
             return Ok(());
         }
-        spec.backups = own.backups.unwrap_or(1);
+        spec.standbys = own.backups.unwrap_or(1);
         spec.avoid.clone_from(&self.avoid);
         spec.require.clone_from(&own.require);
         Ok(())

@@ -1,5 +1,6 @@
 //! Says how two specifications of a VM differ. Variables and arguments may be secrets, so their values are not shown.
 
+use super::Image;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -12,6 +13,9 @@ use super::program::Variable;
 
 /// A setting's value, and whether it may be shown.
 type Settings = BTreeMap<String, (String, bool)>;
+
+const ORIGIN: &str = "image digest";
+const FILES: &str = "image files";
 
 /// A line for each setting that differs. What waits for the next boot of `old` does not count as its setting.
 pub fn between(old: &VmSpec, new: &VmSpec) -> Vec<String> {
@@ -26,7 +30,9 @@ pub fn between(old: &VmSpec, new: &VmSpec) -> Vec<String> {
         (Some((old, true)), None) => Some(format!("{name}: removed (was {old})")),
         (Some(_), None) => Some(format!("{name}: removed")),
     };
-    names.into_iter().filter_map(line).collect()
+    // A new container image implies new files.
+    let has_new_origin = old.get(ORIGIN) != new.get(ORIGIN);
+    names.into_iter().filter(|name| !has_new_origin || *name != FILES).filter_map(line).collect()
 }
 
 /// The same in a few words.
@@ -63,6 +69,14 @@ fn settings(spec: &VmSpec) -> Settings {
     if let Some(guest) = &mut spec.guest {
         let arguments = std::mem::take(&mut guest.arguments);
         settings.extend((!arguments.is_empty()).then(|| ("arguments".into(), (format!("{arguments:?}"), false))));
+        if let Some(Image { id, origin, is_file }) = guest.image.take() {
+            settings.insert(FILES.into(), (format!("{id:?} {is_file}"), false));
+            if let Some(origin) = origin {
+                let digest = origin.rsplit('@').next().unwrap_or_default();
+                settings.insert(ORIGIN.into(), (digest.into(), true));
+                settings.extend(guest.root.take().map(|name| ("image".into(), (name, true))));
+            }
+        }
         add_options(Arc::unwrap_or_clone(std::mem::take(&mut guest.options)), &mut settings);
     }
     // What this release cannot decode is compared as a whole.

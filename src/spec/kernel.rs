@@ -61,7 +61,7 @@ impl super::VmSpec {
     /// The memory that a replica counts for on its host, if the guest has `memory_mib`. A stock kernel is not slowed
     /// down, so one checkpoint can be as large as its memory, and both hosts hold it beside that.
     pub fn counted_mib(&self, memory_mib: u64) -> u64 {
-        let has_checkpoints = self.backups > 0 && self.guest.as_ref().is_some_and(super::Guest::is_stock);
+        let has_checkpoints = self.standbys > 0 && self.guest.as_ref().is_some_and(super::Guest::is_stock);
         memory_mib.saturating_mul(1 + u64::from(has_checkpoints))
     }
 }

@@ -61,7 +61,7 @@ use crate::stored::Undecoded;
 
 /// A VM that the cluster's agents run and protect.
 ///
-/// Its [`BootSettings`] are those of the guest that runs, or that was last to boot: backups, restores and the choice of
+/// Its [`BootSettings`] are those of the guest that runs, or that was last to boot: standbys, restores and the choice of
 /// hosts depend on them. Changes to them wait in `next_boot`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "stored::Record", into = "stored::Record")]
@@ -81,9 +81,9 @@ pub struct VmSpec {
     pub heartbeat_ms: u64,
     /// Time without a message after which a host is suspected, in ms.
     pub timeout_ms: u64,
-    /// How many backups the VM should have: 0 or 1.
-    pub backups: u32,
-    /// How its backup gets the state of the guest. It never changes while the guest lives.
+    /// How many standbys the VM should have: 0 or 1.
+    pub standbys: u32,
+    /// How its standby gets the state of the guest. It never changes while the guest lives.
     pub method: Method,
     /// The VM's log on storage nodes, from which it is restored when all its hosts are lost. It never changes while
     /// the guest lives. `None`: there is none.
@@ -94,8 +94,8 @@ pub struct VmSpec {
     pub require: BTreeMap<String, String>,
     /// The preferred host for the first boot.
     pub primary: Option<String>,
-    /// The preferred host for the first backup.
-    pub backup: Option<String>,
+    /// The preferred host for the first standby.
+    pub standby: Option<String>,
     /// Whether the agents boot the VM again after its guest has crashed, and when it is certain that all its hosts have
     /// lost it.
     pub restart: bool,
@@ -207,13 +207,13 @@ impl Default for VmSpec {
             net: None,
             heartbeat_ms: pair.heartbeat_ns / 1_000_000,
             timeout_ms: pair.timeout_ns / 1_000_000,
-            backups: 1,
+            standbys: 1,
             method: pair.method,
             log: None,
             avoid: BTreeSet::new(),
             require: BTreeMap::new(),
             primary: None,
-            backup: None,
+            standby: None,
             restart: false,
             restart_policy: None,
             allow_other_cpu: false,
@@ -386,9 +386,9 @@ mod tests {
     #[test]
     fn a_reader_that_knows_no_next_boot_sees_the_running_guest() {
         let running = VmSpec { disk: Some("/old".parse().unwrap()), ..VmSpec::default() };
-        let wanted = VmSpec { disk: Some("/new".parse().unwrap()), memory_mib: 128, backups: 0, ..running.clone() };
+        let wanted = VmSpec { disk: Some("/new".parse().unwrap()), memory_mib: 128, standbys: 0, ..running.clone() };
         let both = VmSpec::from_bytes(&running.until_boot_of(&wanted).to_bytes()).unwrap();
-        assert_eq!(VmSpec { next_boot: None, ..both.clone() }, VmSpec { backups: 0, ..running.clone() });
+        assert_eq!(VmSpec { next_boot: None, ..both.clone() }, VmSpec { standbys: 0, ..running.clone() });
         assert_eq!((both.at_next_boot(), both.pending_changes()), (wanted, vec!["memory", "disk"]));
         assert_eq!(both.until_boot_of(&running), running, "a change that is taken back");
     }

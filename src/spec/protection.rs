@@ -124,7 +124,7 @@ pub fn check(method: Method, log: Option<ReleaseOn>, disk: Option<&DiskSpec>) ->
     let is_own = disk.is_some_and(|disk| disk.mode == Mode::Separate || disk.backup_reads);
     let replays = [(log.is_some(), "--log-quorum"), (is_own, "a --disk with mode=separate or reads=backup")];
     if let Some((_, option)) = replays.iter().find(|(is_given, _)| *is_given && method != Method::Replay) {
-        bail!("{option} needs a backup that replays the log: use it without --protect {method}");
+        bail!("{option} needs a standby that replays the log: use it without --protect {method}");
     }
     ensure!(
         log.is_none() || !is_own,

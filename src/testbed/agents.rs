@@ -170,16 +170,16 @@ impl Agents {
         self.views().borrow().as_ref().ok().map(|seen| seen.view.clone())
     }
 
-    /// Waits until `look` returns a value for the records.
-    pub fn sees<T>(&self, what: &str, look: impl Fn(&View) -> Option<T>) -> anyhow::Result<T> {
-        let found = eventually(what, || self.view().as_deref().and_then(&look));
+    /// Waits until `poll` returns a value for the records.
+    pub fn sees<T>(&self, what: &str, poll: impl Fn(&View) -> Option<T>) -> anyhow::Result<T> {
+        let found = eventually(what, || self.view().as_deref().and_then(&poll));
         found.with_context(|| format!("the registry says {:#?}\n{}", self.view(), self.logs()))
     }
 
-    /// The hosts of a VM that is protected by exactly two: the primary and the backup.
+    /// The hosts of a VM that is protected by exactly two: the primary and the standby.
     pub fn hosts_of(&self, vm: &Vm) -> Option<[&'static str; 2]> {
         let of = |host: &str| self.agents.keys().copied().find(|name| *name == host);
-        let runner = vm.runner().filter(|_| vm.condition() == Condition::Protected && vm.sides.len() == 2)?;
+        let runner = vm.runner().filter(|_| vm.condition() == Condition::Protected && vm.replicas.len() == 2)?;
         Some([of(&runner.host)?, of(runner.peer.as_deref()?)?])
     }
 

@@ -9,7 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 /// The time that a wait or a new child gets after an [`interrupt`]. That is enough for those that clean up.
-const LAST_PATIENCE: Duration = Duration::from_millis(300);
+const LAST_TIMEOUT: Duration = Duration::from_millis(300);
 
 static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
@@ -23,13 +23,13 @@ pub fn interrupt() -> ! {
         // One may have ended meanwhile.
         present.intersection(&earlier).for_each(|&child| _ = kill(child, Signal::SIGKILL));
         earlier = present;
-        std::thread::sleep(LAST_PATIENCE);
+        std::thread::sleep(LAST_TIMEOUT);
     }
 }
 
 /// Whether a wait that has `begun` then must fail now.
 pub(super) fn ends_wait(begun: Instant) -> bool {
-    IS_INTERRUPTED.load(SeqCst) && begun.elapsed() >= LAST_PATIENCE
+    IS_INTERRUPTED.load(SeqCst) && begun.elapsed() >= LAST_TIMEOUT
 }
 
 fn children() -> BTreeSet<Pid> {

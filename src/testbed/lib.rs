@@ -6,7 +6,7 @@
 //! | --- | --- |
 //! | [`process`] | starts a process, records its output, waits for what it says, and ends it |
 //! | [`site`] | hosts, arbiters and a client as network namespaces, and links that can be cut |
-//! | [`pair`] | a primary and its backup |
+//! | [`pair`] | a primary and its standby |
 //! | [`proxy`] | a simulated cable for TCP connections |
 //! | [`ensemble`] | arbiters, or Debian's ZooKeeper |
 //! | [`agents`] | hosts with agents, and what the cluster's records say about them |
@@ -35,22 +35,22 @@ use std::time::{Duration, Instant};
 
 /// The longest time to wait for an expected event. It is far longer than any event takes, because it only ends what
 /// would otherwise hang.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Time between two queries of a host's state.
-pub const LOOK_EVERY: Duration = Duration::from_millis(20);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Waits until `look` returns a value. Fails after [`PATIENCE`].
-pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> anyhow::Result<T> {
+/// Waits until `poll` returns a value. Fails after [`TIMEOUT`].
+pub fn eventually<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> anyhow::Result<T> {
     let begun = Instant::now();
     loop {
-        let looked = Instant::now();
-        if let Some(seen) = look() {
+        let polled = Instant::now();
+        if let Some(seen) = poll() {
             return Ok(seen);
         }
-        anyhow::ensure!(begun.elapsed() < PATIENCE, "waited {} s in vain: {what}", PATIENCE.as_secs());
+        anyhow::ensure!(begun.elapsed() < TIMEOUT, "waited {} s in vain: {what}", TIMEOUT.as_secs());
         anyhow::ensure!(!interruption::ends_wait(begun), "interrupted: {what}");
         // A look that starts a program would otherwise take a whole processor from what it waits for.
-        std::thread::sleep((3 * looked.elapsed()).clamp(Duration::from_millis(2), Duration::from_millis(200)));
+        std::thread::sleep((3 * polled.elapsed()).clamp(Duration::from_millis(2), Duration::from_millis(200)));
     }
 }

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use super::process::Process;
 use super::proxy::Proxy;
 use super::site::{Namespace, Site, channel_address, guests_address, net_option};
-use super::{LOOK_EVERY, PATIENCE};
+use super::{POLL_INTERVAL, TIMEOUT};
 
 /// After this time, a status includes all earlier events.
 pub const SETTLE: Duration = Duration::from_millis(200);
@@ -69,13 +69,13 @@ pub fn words(text: &str) -> Vec<String> {
 
 /// A VM called `vm`, and what its replicas need.
 pub struct Vm {
-    /// The hosts of its first primary and its first backup.
+    /// The hosts of its first primary and its first standby.
     pub hosts: [Host; 2],
     /// Options of every replica.
     pub options: Vec<String>,
     /// More options of a replica that boots the guest. The guest's own arguments come last.
     pub boots: Vec<String>,
-    /// More options of a backup.
+    /// More options of a standby.
     pub follows: Vec<String>,
     /// The arbiter's URI. By default it is the directory `arbiter` in `directory`.
     pub arbiter: String,
@@ -121,7 +121,7 @@ impl Vm {
         self.start("primary", host, more, &self.boots)
     }
 
-    /// Starts a backup of the replica whose logging channel is at `primary`, with more options.
+    /// Starts a standby of the replica whose logging channel is at `primary`, with more options.
     pub fn backup(&self, host: &Host, primary: &str, more: &[&str]) -> anyhow::Result<Process> {
         self.start("backup", host, &[&["--primary", primary][..], more].concat(), &self.follows)
     }
@@ -131,13 +131,13 @@ impl Vm {
         Alone { primary: self.primary(&self.hosts[0], &[])?, vm: self }.join()
     }
 
-    /// Starts a primary that does not wait for a backup.
+    /// Starts a primary that does not wait for a standby.
     pub fn alone(self) -> anyhow::Result<Alone> {
         Ok(Alone { primary: self.primary(&self.hosts[0], &["--start-alone"])?, vm: self })
     }
 }
 
-/// A primary without a backup.
+/// A primary without a standby.
 pub struct Alone {
     /// The process that runs the guest.
     pub primary: Process,
@@ -145,7 +145,7 @@ pub struct Alone {
 }
 
 impl Alone {
-    /// Starts a backup for it. If the guest runs already, its state is transferred after that.
+    /// Starts a standby for it. If the guest runs already, its state is transferred after that.
     pub fn join(self) -> anyhow::Result<Pair> {
         let Alone { primary, vm } = self;
         let channel = primary.channel()?;
@@ -185,7 +185,7 @@ impl Pair {
                 if let Some(why) = self.primary.failure().or_else(|| self.backup.failure()) {
                     return anyhow!(why);
                 }
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         });
         let error = tokio::select! {
@@ -231,7 +231,7 @@ impl Process {
     /// Waits until `wanted` returns a value for its status. Fails if the process ends.
     pub async fn reports<T>(&self, what: &str, mut wanted: impl FnMut(&Status) -> Option<T>) -> anyhow::Result<T> {
         let (begun, mut watch, mut last) = (Instant::now(), None, None);
-        while begun.elapsed() < PATIENCE {
+        while begun.elapsed() < TIMEOUT {
             ensure!(!self.has_ended(), "a replica has ended before it reported {what}: {}", self.said().join(" / "));
             if watch.is_none() {
                 watch = self.watch().await.ok();
@@ -253,12 +253,12 @@ impl Process {
         bail!("a replica never reports {what}; its last status: {last:?}")
     }
 
-    /// Waits until a backup protects the guest of this replica.
+    /// Waits until a standby protects the guest of this replica.
     pub async fn protected(&self) -> anyhow::Result<()> {
         self.reports("protection", |status| (status.state == Phase::Protected).then_some(())).await
     }
 
-    /// Waits until this backup has taken over and is live.
+    /// Waits until this standby has taken over and is live.
     pub async fn taken_over(&self) -> anyhow::Result<()> {
         self.reports("that it has taken over", |status| (status.role == Role::Unprotected).then_some(())).await
     }
@@ -274,8 +274,8 @@ pub fn ensure_protected(status: &Status) -> anyhow::Result<()> {
 pub async fn console(replicas: impl IntoIterator<Item = &Process>) -> anyhow::Result<Client> {
     let addresses = replicas.into_iter().map(Process::control).collect::<anyhow::Result<Vec<_>>>()?;
     let mut options = Options::new(addresses);
-    options.first_attach = Some(PATIENCE);
-    options.reattach = Some(PATIENCE);
+    options.first_attach = Some(TIMEOUT);
+    options.reattach = Some(TIMEOUT);
     Ok(Client::connect(options).await?)
 }
 
@@ -303,7 +303,7 @@ pub async fn hear(console: &mut Client, words: &str) -> anyhow::Result<String> {
             }
         }
     };
-    match tokio::time::timeout(PATIENCE, hear).await {
+    match tokio::time::timeout(TIMEOUT, hear).await {
         Ok(heard) => heard,
         Err(_) => bail!("the guest does not say `{words}`"),
     }

@@ -218,13 +218,13 @@ impl Process {
 
     /// Waits until `find` returns a value for a line of its standard error. Fails if the process ends without that.
     pub fn hears<T>(&self, what: &str, find: impl Fn(&str) -> Option<T>) -> anyhow::Result<T> {
-        let look = || {
+        let poll = || {
             // Everything was read before this looks at the lines for the last time.
             let over = self.has_ended() && self.stderr.reader.as_ref().is_none_or(JoinHandle::is_finished);
             let found = self.said().iter().find_map(|line| find(line));
             (over || found.is_some()).then_some(found)
         };
-        match eventually(&format!("the {} says {what}", self.name), look) {
+        match eventually(&format!("the {} says {what}", self.name), poll) {
             Ok(Some(found)) => Ok(found),
             Ok(None) => bail!("the {} has ended: {}", self.name, self.said().join(" / ")),
             Err(error) => Err(error.context(self.said().join(" / "))),

@@ -42,7 +42,7 @@ declare! {
         COMPOSE = "compose-service", "Compose";
         PODS = "pod", "services that share a VM";
         ANY_CPU = "any-cpu", "pairs of different processors";
-        REBOOT_ALONE = "reboot-alone", "a reboot without a backup";
+        REBOOT_ALONE = "reboot-alone", "a reboot without a standby";
         SCHEDULES = "schedules", "scheduled snapshots";
         CLUSTER_SHUTDOWN = "cluster-shutdown", "the end of VMs before the majority powers off";
     }

@@ -61,7 +61,7 @@ fn world(random: &mut Random, injected_bug: InjectedBug) -> World {
         let spec = VmSpec {
             guest: Some(Guest { name: "kv".into(), ..Guest::default() }),
             memory_mib: memory(random),
-            backups: u32::from(random.below(6) > 0),
+            standbys: u32::from(random.below(6) > 0),
             restart: random.below(3) == 0,
             log: (random.below(2) == 0).then(|| MachineLog {
                 quorum: "2/3".parse().unwrap(),
@@ -196,7 +196,7 @@ fn a_host_whose_agent_was_gone_is_chosen_as_soon_as_it_is_back() {
         let record = Host { name: name.into(), process, capacity_mib: 1024, cpu: "one kind".into(), ..Host::default() };
         HostView { record: Some(record), ..HostView::default() }
     };
-    let side = Replica {
+    let replica = Replica {
         host: "a".into(),
         role: Role::Unprotected,
         state: Phase::Unprotected,
@@ -204,12 +204,12 @@ fn a_host_whose_agent_was_gone_is_chosen_as_soon_as_it_is_back() {
         ..Replica::default()
     };
     let placement =
-        Placement { number: 1, primary: Some("a".into()), backup: Some("b".into()), ..Placement::default() };
+        Placement { number: 1, primary: Some("a".into()), standby: Some("b".into()), ..Placement::default() };
     let vm = Vm {
         register: Some(Claim { generation: 1, host: 1, host_name: "a".into(), shared_with: None, control: None }),
-        spec: Some(Versioned { is: VmSpec { memory_mib: 64, backups: 1, ..VmSpec::default() }, version: 0 }),
+        spec: Some(Versioned { is: VmSpec { memory_mib: 64, standbys: 1, ..VmSpec::default() }, version: 0 }),
         placement: Some(Versioned { is: placement, version: 0 }),
-        sides: vec![side],
+        replicas: vec![replica],
     };
     let mut view = View::default();
     view.hosts.insert("a".into(), host("a"));
@@ -217,7 +217,7 @@ fn a_host_whose_agent_was_gone_is_chosen_as_soon_as_it_is_back() {
     let (mut times, mut now_ms) = (Times::default(), 0);
     let mut decided = |view: &mut View, after_ms: u64| {
         now_ms += after_ms;
-        times.look(now_ms * MS, view);
+        times.poll(now_ms * MS, view);
         let acts = decide(view, "a", &times);
         let placed = acts.into_iter().find_map(|act| match act {
             Act::Place(place) => Some(place.placement),
@@ -226,11 +226,11 @@ fn a_host_whose_agent_was_gone_is_chosen_as_soon_as_it_is_back() {
         if let Some(placed) = &placed {
             view.vms.get_mut("vm").unwrap().placement.get_or_insert_default().is = placed.clone();
         }
-        placed.and_then(|placed| placed.backup)
+        placed.and_then(|placed| placed.standby)
     };
     assert_eq!(decided(&mut view, 0), None);
     assert_eq!(decided(&mut view, 1000), None, "its agent is gone");
-    let given_up = view.vms["vm"].placement.as_ref().and_then(|placement| placement.is.backup.clone());
+    let given_up = view.vms["vm"].placement.as_ref().and_then(|placement| placement.is.standby.clone());
     assert_eq!(given_up, None, "it is given up");
     view.hosts.insert("b".into(), host("b"));
     assert_eq!(decided(&mut view, 1).as_deref(), Some("b"), "its agent is back");
@@ -261,13 +261,13 @@ fn a_vm_that_is_lost_right_after_it_was_restored_is_restored_again() {
         register: Some(Claim { generation: 2, host: 1, host_name: "a".into(), shared_with: None, control: None }),
         spec: Some(Versioned { is: spec, version: 0 }),
         placement: Some(Versioned { is: placement, version: 0 }),
-        sides: Vec::new(),
+        replicas: Vec::new(),
     };
     let mut view = View::default();
     view.hosts.insert("a".into(), HostView { record: Some(record), ..HostView::default() });
     view.vms.insert("vm".into(), vm);
     let mut times = Times::default();
-    times.look(0, &view);
+    times.poll(0, &view);
     let placed = decide(&view, "a", &times).into_iter().find_map(|act| match act {
         Act::Place(place) => Some(place.placement),
         Act::Switch { .. } => None,
@@ -285,7 +285,8 @@ fn a_vm_boots_on_a_host_that_has_a_partner() {
         ..Host::default()
     };
     let hosts = [("a", "rare kind", 1024), ("b", "one kind", 64), ("c", "one kind", 64)].map(host);
-    let spec = VmSpec { guest: Some(Guest { name: "kv".into(), ..Guest::default() }), backups: 1, ..VmSpec::default() };
+    let spec =
+        VmSpec { guest: Some(Guest { name: "kv".into(), ..Guest::default() }), standbys: 1, ..VmSpec::default() };
     let (mut world, mut random) = (World::new(&hosts, &[("vm".into(), spec)], InjectedBug::None), Random::new(1));
     (0..QUIET).for_each(|_| world.turn(&mut random, 100));
     world.is_settled().unwrap();
@@ -296,7 +297,7 @@ fn a_vm_boots_on_a_host_that_has_a_partner() {
 fn a_guest_that_keeps_crashing_waits_longer_each_time() {
     let host = Host { name: "a".into(), capacity_mib: 64, ..Host::default() };
     let guest = Some(Guest { name: "kv".into(), ..Guest::default() });
-    let spec = VmSpec { guest, backups: 0, restart: true, ..VmSpec::default() };
+    let spec = VmSpec { guest, standbys: 0, restart: true, ..VmSpec::default() };
     let (mut world, mut random) = (World::new(&[host], &[("vm".into(), spec)], InjectedBug::None), Random::new(1));
     let mut pause_after = |(rounds, is_killed): (u64, bool)| {
         while world.is_settled().is_err() {
@@ -326,11 +327,11 @@ fn a_guest_that_keeps_crashing_waits_longer_each_time() {
 fn a_vm_that_has_just_booted_is_not_lost() {
     let (mut view, mut times) = (View::default(), Times::default());
     view.vms.insert("vm".into(), Vm::default());
-    times.look(0, &view);
+    times.poll(0, &view);
     let claim = Claim { generation: 1, host: 1, host_name: "a".into(), shared_with: None, control: None };
     view.vms.insert("vm".into(), Vm { register: Some(claim), ..Vm::default() });
     let is_lost_at = |seconds: u64| {
-        times.look(seconds * 1_000_000_000, &view);
+        times.poll(seconds * 1_000_000_000, &view);
         times.is_lost("vm", 200)
     };
     assert_eq!([10, 20].map(is_lost_at), [false, true]);

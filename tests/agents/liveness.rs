@@ -61,7 +61,7 @@ fn run(machines: &[&str], seed: u64, injected_bug: InjectedBug) -> Result<World,
     let specs = [(); 2].map(|()| {
         let logs = [None, Some(ReleaseOn::Backup), Some(ReleaseOn::Quorum), Some(ReleaseOn::Both)];
         let log = random.pick(&logs).filter(|_| [THREE, FIVE].contains(&machines));
-        VmSpec { backups: u32::from(random.below(6) > 0), restart: random.below(4) > 0, ..service(log) }
+        VmSpec { standbys: u32::from(random.below(6) > 0), restart: random.below(4) > 0, ..service(log) }
     });
     let mut world = cluster(machines, &specs, injected_bug);
     let (mut left, sees, calm) = (world.hosts(), 20 + random.below(81), 1 + random.below(4));
@@ -118,7 +118,7 @@ fn a_primary_that_waits_for_ever_is_found() {
 fn protected(machines: &[&str], log: Option<ReleaseOn>, random: &mut Random) -> World {
     let mut world = cluster(machines, &[service(log)], InjectedBug::None);
     settle(&mut world, random, World::is_settled).unwrap();
-    assert_eq!(Vec::from_iter(world.view().vms["vm0"].sides.iter().map(|replica| &replica.host)), TWO);
+    assert_eq!(Vec::from_iter(world.view().vms["vm0"].replicas.iter().map(|replica| &replica.host)), TWO);
     world
 }
 
@@ -151,10 +151,10 @@ fn a_crash_that_only_the_log_has_recorded_is_followed_by_a_restart() {
 fn after_failed_restores_the_advice_names_the_host_that_wrote_the_log() {
     let (mut view, mut times) = (protected(THREE, Some(ReleaseOn::Both), &mut Random::new(1)).view(), Times::default());
     view.hosts.remove("h0");
-    view.vms.get_mut("vm0").unwrap().sides.clear();
+    view.vms.get_mut("vm0").unwrap().replicas.clear();
     let mut failures = 0;
     for seconds in 0..40 {
-        times.look(seconds * 1_000_000_000, &view);
+        times.poll(seconds * 1_000_000_000, &view);
         let Some(Act::Place(place)) = decide(&view, "h1", &times).pop() else { continue };
         view.vms.get_mut("vm0").unwrap().placement.as_mut().unwrap().is = place.placement.clone();
         let advice = advice(&view, "vm0").unwrap();
@@ -176,7 +176,7 @@ fn hosts_that_need_long_to_start_a_replica_get_that_time_in_the_end() {
         let (mut view, mut times) = (cluster(machines, &[service(None)], InjectedBug::None).view(), Times::default());
         let (mut chosen, mut since_s) = (None, 0);
         let has_started = (0..300).any(|now_s| {
-            times.look(now_s * 1_000_000_000, &view);
+            times.poll(now_s * 1_000_000_000, &view);
             if let Some(Act::Place(place)) = decide(&view, "h0", &times).pop() {
                 if place.placement.primary != chosen {
                     (chosen, since_s) = (place.placement.primary.clone(), now_s);

@@ -124,7 +124,7 @@ fn break_a_part(seed: u64, bug: InjectedBug) -> Result<World, String> {
     if let Some(slow) = run.world.parts.culprit().cloned().filter(|_| hosts > 2 && slots > 2) {
         run.serve(ESCAPE - PAUSE)?;
         let view = run.world.view();
-        if let Some(replica) = view.vms.values().flat_map(|vm| &vm.sides).find(|replica| replica.host == slow) {
+        if let Some(replica) = view.vms.values().flat_map(|vm| &vm.replicas).find(|replica| replica.host == slow) {
             return Err(format!("a replica stays with {:?}: {replica:?}", run.world.parts.fault()));
         }
     }
@@ -197,7 +197,7 @@ fn a_vm_without_a_log_ends_before_the_majority_is_gone_for_good() {
 #[test]
 fn the_bugs_that_stopped_a_service_are_found() {
     let is_found = |result: Result<World, String>| result.is_err_and(|wrong| wrong.contains("does not answer"));
-    assert!((0..20).any(|run| is_found(break_a_part(KINDS * run, InjectedBug::InAgent(Bug::BackupsComeFirst)))));
+    assert!((0..20).any(|run| is_found(break_a_part(KINDS * run, InjectedBug::InAgent(Bug::StandbysComeFirst)))));
     assert!((0..20).any(|run| is_found(break_a_part(KINDS * run + 13, InjectedBug::NoDeferral))));
     assert!(is_found(maintain_a_host(0, 100, InjectedBug::InAgent(Bug::OneProbe))));
 }

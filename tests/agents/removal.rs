@@ -32,7 +32,7 @@ fn run(seed: u64, injected_bug: InjectedBug) {
     let log =
         (random.below(2) == 0).then(|| MachineLog { quorum: "2/3".parse().unwrap(), release_on: ReleaseOn::Both });
     let mut world =
-        cluster(3, VmSpec { log, backups: u32::from(random.below(3) > 0), ..VmSpec::default() }, injected_bug);
+        cluster(3, VmSpec { log, standbys: u32::from(random.below(3) > 0), ..VmSpec::default() }, injected_bug);
     let sees = 30 + random.below(70);
     let turn = |world: &mut World, random: &mut Random, least: u64, more: u64| {
         for _ in 0..least + random.below(more) {

@@ -15,7 +15,7 @@ fn view(register: Option<Claim>, process: u64, generation: u64) -> View {
     let mut replica = Replica { vm: "db".into(), role: Role::Unprotected, generation, ..Replica::default() };
     replica.process.number = format!("{process:016x}");
     let mut view = View { removed: Some(View::default().removed_with("db", 4)), ..View::default() };
-    view.vms.insert("db".into(), Vm { register, sides: vec![replica], ..Vm::default() });
+    view.vms.insert("db".into(), Vm { register, replicas: vec![replica], ..Vm::default() });
     view.separate_orphans();
     view
 }

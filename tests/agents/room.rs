@@ -32,7 +32,7 @@ fn settle(world: &mut World, random: &mut Random) -> Vec<Condition> {
 
 /// Kills both hosts of a VM, one after the other.
 fn lose_two_hosts(world: &mut World, random: &mut Random) -> Vec<Condition> {
-    for replica in &world.view().vms["vm0"].sides {
+    for replica in &world.view().vms["vm0"].replicas {
         world.kill_host(&replica.host);
         settle(world, random);
     }
@@ -49,7 +49,7 @@ fn no_backup_takes_the_memory_of_a_vm_that_has_crashed() {
         world.end_guest(vm, true);
         assert_eq!(settle(&mut world, random).iter().filter(|it| **it == Condition::Down).count(), 0, "{before:?}");
     }
-    assert_eq!(world.seen.get("sides that left"), None, "a backup has come and gone");
+    assert_eq!(world.seen.get("sides that left"), None, "a standby has come and gone");
 }
 
 #[test]

@@ -17,11 +17,11 @@ fn acts(role: Role, state: Phase) -> Vec<Act> {
         view.hosts.insert(name.into(), HostView { record: Some(record), ..HostView::default() });
     }
     let placement =
-        Placement { primary: Some("a".into()), backup: Some("b".into()), protected: true, ..Placement::default() };
+        Placement { primary: Some("a".into()), standby: Some("b".into()), protected: true, ..Placement::default() };
     let vm = Vm {
         spec: Some(Versioned { is: VmSpec::default(), version: 0 }),
         placement: Some(Versioned { is: placement, version: 0 }),
-        sides: vec![Replica {
+        replicas: vec![Replica {
             host: "b".into(),
             role,
             state,
@@ -33,7 +33,7 @@ fn acts(role: Role, state: Phase) -> Vec<Act> {
     };
     view.vms.insert("vm".into(), vm);
     let mut times = Times::default();
-    times.look(0, &view);
+    times.poll(0, &view);
     decide(&view, "b", &times)
 }
 
@@ -41,27 +41,28 @@ fn acts(role: Role, state: Phase) -> Vec<Act> {
 fn the_old_primary_stays_as_the_backup() {
     assert_eq!(acts(Role::Unprotected, Phase::Live), []);
     let [Act::Place(place)] = &acts(Role::Primary, Phase::Protected)[..] else { panic!("one new placement") };
-    assert_eq!((place.placement.backup.as_deref(), &place.placement.out[..]), (Some("a"), &[][..]));
+    assert_eq!((place.placement.standby.as_deref(), &place.placement.out[..]), (Some("a"), &[][..]));
 }
 
 /// After how many seconds the agent of `a` asks for a switch, if the disks of `a` and of its backup `b` have these
 /// faults, and the backup is in this state.
-fn switches_after(faults: [Option<&str>; 2], backup: Phase) -> Option<u64> {
-    let (mut view, mut sides) = (View::default(), Vec::new());
-    let replicas = [("a", "b", Role::Primary, Phase::Protected), ("b", "a", Role::Backup, backup)];
-    for ((host, peer, role, state), fault) in replicas.into_iter().zip(faults) {
+fn switches_after(faults: [Option<&str>; 2], standby: Phase) -> Option<u64> {
+    let (mut view, mut replicas) = (View::default(), Vec::new());
+    let roles = [("a", "b", Role::Primary, Phase::Protected), ("b", "a", Role::Backup, standby)];
+    for ((host, peer, role, state), fault) in roles.into_iter().zip(faults) {
         let labels = fault.iter().map(|&fault| ("sick-disk".into(), fault.into())).collect();
         let record = Host { name: host.into(), capacity_mib: 1024, labels, ..Host::default() };
         view.hosts.insert(host.into(), HostView { record: Some(record), ..HostView::default() });
         let (host, peer) = (host.into(), Some(peer.into()));
-        sides.push(Replica { host, role, state, generation: 1, peer, ..Replica::default() });
+        replicas.push(Replica { host, role, state, generation: 1, peer, ..Replica::default() });
     }
-    let is = Placement { primary: Some("a".into()), backup: Some("b".into()), protected: true, ..Placement::default() };
+    let is =
+        Placement { primary: Some("a".into()), standby: Some("b".into()), protected: true, ..Placement::default() };
     let (spec, placement) = (Some(Versioned::default()), Some(Versioned { is, version: 0 }));
-    view.vms.insert("vm".into(), Vm { spec, placement, sides, ..Vm::default() });
+    view.vms.insert("vm".into(), Vm { spec, placement, replicas, ..Vm::default() });
     let mut times = Times::default();
     (0..60).find(|seconds| {
-        times.look(seconds * 1_000_000_000, &view);
+        times.poll(seconds * 1_000_000_000, &view);
         matches!(decide(&view, "a", &times)[..], [Act::Switch { .. }])
     })
 }

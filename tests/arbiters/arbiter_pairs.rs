@@ -95,7 +95,7 @@ fn fail(arbiter: &mut Arbiter, double: Double, random: &mut Random) -> Duration 
     }
     let begun = Instant::now();
     pair.kill(0);
-    let first = load.console.sees("the console moves to the backup", |seen| seen.first_output_in(next));
+    let first = load.console.sees("the console moves to the standby", |seen| seen.first_output_in(next));
     load.work_for(Duration::from_millis(random.below(50)), random);
     let all = load.finish(random);
     assert!(all.attached.iter().all(|attachment| attachment.generation <= next));

@@ -182,5 +182,5 @@ fn a_slow_hello_keeps_no_backup_out() {
     });
     let _backup = vm.backup(&vm.hosts[1], &channel, &[]).unwrap();
     let console = primary.address("console").unwrap();
-    eventually("the backup protects the guest", || (status(&console, None)?.state == Phase::Protected).then_some(()));
+    eventually("the standby protects the guest", || (status(&console, None)?.state == Phase::Protected).then_some(()));
 }

@@ -192,8 +192,8 @@ fn what_is_spoilt_is_found() {
         let begun = Instant::now();
         let tampering = Tampering::before(&other.address(0), bug);
         // With the last injected bug, a server is silent where it should close the connection.
-        let patience = if bug == "stays-open" { "1" } else { "10" };
-        let arguments = ["--without", WITHOUT, "--cut-seconds", "0", "--patience", patience];
+        let timeout = if bug == "stays-open" { "1" } else { "10" };
+        let arguments = ["--without", WITHOUT, "--cut-seconds", "0", "--patience", timeout];
         let output = compare(&one.address(0), &tampering.address, seed, 60, &arguments);
         let said = String::from_utf8_lossy(&output.stdout);
         let (first, errors) = (said.lines().next().unwrap_or_default(), String::from_utf8_lossy(&output.stderr));

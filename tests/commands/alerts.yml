@@ -66,7 +66,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, vm: db }
             exp_annotations:
-              summary: "db has no backup, or would not survive the loss of its host. See `lockstep vms`."
+              summary: "db has no standby, or would not survive the loss of its host. See `lockstep vms`."
 
   - interval: 1m
     input_series:

@@ -256,7 +256,7 @@ fn a_primary_that_does_not_fit() {
         let primary = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = primary.local_addr().expect("its address").to_string();
         let backup = side(&["backup", "--primary", &address], directory.path());
-        let (mut stream, _) = primary.accept().expect("the backup connects");
+        let (mut stream, _) = primary.accept().expect("the standby connects");
         play(&mut stream);
         // Read until the backup closes the connection. It may not have read everything.
         let _ = stream.read_to_end(&mut Vec::new());
@@ -276,7 +276,7 @@ fn a_primary_that_does_not_fit() {
         meet(&|stream| send(stream, FrameKind::Hello, &hello, version), says);
     }
     let hello = said(hello(Role::Backup));
-    meet(&|stream| send(stream, FrameKind::Hello, &hello, None), &["both sides are backups", "lockstep primary"]);
+    meet(&|stream| send(stream, FrameKind::Hello, &hello, None), &["both sides are standbys", "lockstep primary"]);
     let refuse = Envelope::refuse(Refusal::Version { ours: 98, theirs: 1 });
     meet(&|stream| send(stream, FrameKind::Refuse, &refuse, None), &["refused", "version 98", "one release at a time"]);
 }

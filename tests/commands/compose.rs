@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use support::computers::{Computers, Layout};
 use support::readme::{HOSTS, is_whole, status};
 use support::registry::{Image, Layer, Registry};
-use support::{PATIENCE, eventually};
+use support::{TIMEOUT, eventually};
 
 /// The time between two requests while a host dies.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -79,7 +79,7 @@ impl Client {
         // `up` does not wait until a service without a health check listens.
         eventually("the application answers", || {
             let mut connection = computers.within("you", || TcpStream::connect("127.0.0.1:7000")).ok()?;
-            connection.set_read_timeout(Some(PATIENCE)).unwrap();
+            connection.set_read_timeout(Some(TIMEOUT)).unwrap();
             connection.write_all(b"PING\r\n").ok()?;
             let (mut connection, mut answer) = (BufReader::new(connection), String::new());
             connection.read_line(&mut answer).ok()?;

@@ -48,7 +48,7 @@ impl Records {
 
     /// The number of VMs that a snapshot of the project would save.
     fn saved_vms(&self, project: &str) -> Result<usize, String> {
-        let view = background().block_on(reader::look_through(&self.sessions)).unwrap();
+        let view = background().block_on(reader::read_current_over(&self.sessions)).unwrap();
         Owner::Project(project.into()).vms(&view).map(|vms| vms.len()).map_err(|error| format!("{error:#}"))
     }
 }

@@ -39,10 +39,10 @@ fn it_survives_a_power_failure_after_its_divergence_and_restarts_if_none_was_not
         vm["generation"].as_u64().filter(|&generation| vm["condition"] == "protected" && generation > 1)
     });
     goes_on();
-    assert_eq!(vm("noticed").unwrap()["generation"], generation, "no other backup was needed");
+    assert_eq!(vm("noticed").unwrap()["generation"], generation, "no other standby was needed");
     for command in ["vms", "compose -p shop ps"] {
         let shown = computers.run("you", &format!("lockstep {command}"));
-        let cause = "noticed: it runs in safe mode, which is slower: a backup has diverged (program[1] ";
+        let cause = "noticed: it runs in safe mode, which is slower: a standby has diverged (program[1] ";
         assert!(shown.contains(cause) && shown.contains("lockstep restart noticed"), "{shown}");
     }
 

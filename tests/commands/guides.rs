@@ -150,7 +150,7 @@ impl Site {
         } else if command.starts_with("lockstep protect db -p") {
             let mut protect = self.start(computer, step);
             protect.running.line_with("protected by");
-            assert!(!protect.output().contains("unprotected"), "its guest starts with a backup: {}", protect.output());
+            assert!(!protect.output().contains("unprotected"), "its guest starts with a standby: {}", protect.output());
             protect.ends();
         } else if begins_with(command, &LASTING) {
             let terminal = self.start(computer, step);
@@ -307,13 +307,13 @@ fn postgresql_keeps_its_session_and_its_commits_while_each_host_is_killed() {
 #[test]
 fn postgresql_does_the_same_on_three_models_of_processor() {
     let site = survives_kills(&[1, 2, 3], &HOSTS[1..2]);
-    site.computers.prints("you", "lockstep vms", "db: its backup verifies its outputs");
+    site.computers.prints("you", "lockstep vms", "db: its standby verifies its outputs");
     site.computers.crash_together(&HOSTS);
     for booting in HOSTS.map(|host| site.computers.start(host, "true")) {
         booting.ends().unwrap();
     }
     site.computers.prints("you", "lockstep events db", "restored from its log");
-    site.computers.prints("you", "lockstep vms", "db: its backup verifies its outputs");
+    site.computers.prints("you", "lockstep vms", "db: its standby verifies its outputs");
     assert!(!site.computers.run("you", "lockstep events db").contains("diverged"));
 }
 

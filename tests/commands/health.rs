@@ -173,8 +173,8 @@ fn the_status_and_the_page_begin_with_the_services_when_an_application_or_a_host
 
     computers.crash("c");
     let lead = "All 3 services are up, but at risk.\nCause: c does not answer.\nTo do: Start it";
-    let said = shows(&computers, STATUS, &[lead, "VMs have no quorum"]);
-    assert!(!said.contains("the log of"), "{said}");
+    let said = shows(&computers, STATUS, &[lead, "too few hosts can save the state of"]);
+    assert!(said.split("the state of ").skip(1).all(|rest| rest.starts_with(|c: char| c.is_ascii_digit())), "{said}");
     for command in [STATUS, "lockstep vms", "lockstep hosts"] {
         let said = computers.run("a", &format!("script -qec 'stty rows 24 cols 80; {command}' /dev/null"));
         println!("{said}");

@@ -23,7 +23,7 @@ use serde_json::Value;
 use support::computers::{Computers, Layout};
 use support::net::tellers::{Tellers, audit};
 use support::readme::{self, HOSTS, PAUSE, Shape};
-use support::{PATIENCE, Random, count_from, eventually};
+use support::{Random, TIMEOUT, count_from, eventually};
 
 use self::faults::{Fault, Faults, Kind, ORDERLY, READER_MIB, Scenario};
 
@@ -118,7 +118,7 @@ impl Run<'_> {
     fn until(&mut self, what: &str, mut holds: impl FnMut(&Self) -> bool) {
         let began = Instant::now();
         while !holds(self) {
-            assert!(began.elapsed() < PATIENCE, "in vain: {what}. {}", readme::status(self.computers));
+            assert!(began.elapsed() < TIMEOUT, "in vain: {what}. {}", readme::status(self.computers));
             self.watch();
             std::thread::sleep(Duration::from_millis(200));
         }
@@ -240,7 +240,7 @@ impl Run<'_> {
         if self.random.one_in(2) || self.counts.predictions == 0 {
             let began = Instant::now();
             while !self.test_prediction() {
-                assert!(began.elapsed() < PATIENCE, "it does not heal: {}", readme::status(self.computers));
+                assert!(began.elapsed() < TIMEOUT, "it does not heal: {}", readme::status(self.computers));
                 self.pause(Duration::from_secs(1));
             }
             self.repair_one();
@@ -265,7 +265,7 @@ impl Run<'_> {
 
     /// The operator restarts the VM.
     fn restart(&mut self) {
-        self.computers.run("you", &format!("timeout {} lockstep restart db", PATIENCE.as_secs()));
+        self.computers.run("you", &format!("timeout {} lockstep restart db", TIMEOUT.as_secs()));
         self.reconnect();
         self.setbacks = 0;
     }

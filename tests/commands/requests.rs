@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use serde_json::Value;
 use support::computers::Computers;
 use support::linux::busybox_image;
-use support::{PATIENCE, eventually};
+use support::{TIMEOUT, eventually};
 
 /// Lone requests, some of which are too long for a mailbox.
 fn echoes(connection: &mut TcpStream) {
@@ -38,7 +38,7 @@ fn a_connection_through_a_mailbox_outlives_a_switch_and_the_primarys_process() {
     let connect = |host| {
         eventually("it listens", || {
             let mut connection = computers.within(host, || TcpStream::connect("127.0.0.1:7000")).ok()?;
-            connection.set_read_timeout(Some(PATIENCE)).and(connection.set_nodelay(true)).unwrap();
+            connection.set_read_timeout(Some(TIMEOUT)).and(connection.set_nodelay(true)).unwrap();
             connection.write_all(b"?").and_then(|()| connection.read_exact(&mut [0])).ok().map(|()| connection)
         })
     };

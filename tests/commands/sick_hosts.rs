@@ -97,7 +97,7 @@ fn a_vm_writes_fails_over_and_is_protected_again_while_a_disk_hangs() {
     site.is_labelled(sick, "hung");
     site.says("after");
     assert_eq!(site.0.run("you", "lockstep logs alone 2>/dev/null"), "before\nafter\n");
-    eventually("its loss would be survived by the VM with a backup", || {
+    eventually("its loss would be survived by the VM with a standby", || {
         let status = site.ask("cluster status")?.pop()?;
         let machine = status["machines"].as_array()?.iter().find(|machine| machine["name"] == sick)?;
         (!machine["if_lost"].to_string().contains("VM vm ")).then_some(())

@@ -129,7 +129,7 @@ fn writes_reads_and_a_transfer_cost_no_replica() {
         assert!(sent_mib >= file_mib / 2, "the file was cached");
     }
     let (received, relayed) = (site.mib("a", RECEIVED) - received, site.mib("b", SENT) - relayed);
-    assert!(received < relayed, "the primary has fetched {received} MiB, and the backup has relayed {relayed}");
+    assert!(received < relayed, "the primary has fetched {received} MiB, and the standby has relayed {relayed}");
 
     // The transfer includes what it has cached. A large file is read from the volume again meanwhile.
     assert_eq!(

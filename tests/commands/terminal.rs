@@ -242,8 +242,8 @@ fn a_killed_backup_leaves_nothing_behind() {
     let mut primary = start(&["primary", "--guest", "ticker", "--channel", "127.0.0.1:0"]);
     let mut backup = start(&["backup", "--primary", &primary.channel().unwrap()]);
     let console = backup.control().unwrap();
-    eventually("a backup that follows", || {
-        text(&lockstep(&["status", &console])).contains("backup, following").then_some(())
+    eventually("a standby that follows", || {
+        text(&lockstep(&["status", &console])).contains("standby, following").then_some(())
     });
     backup.kill();
     let left: Vec<_> = std::fs::read_dir(&temporary).expect("a directory").collect();
@@ -287,7 +287,7 @@ fn nobody_waits_in_silence() {
     let (arbiter, data) = (path(directory.path()).to_owned(), inside("data"));
     let pair = ["--name", "vm", "--arbiter", &arbiter, "--control", "127.0.0.1:0"];
     let waiting = [
-        ([&["primary", "--channel", "127.0.0.1:0"], &pair[..]].concat(), "waiting for a backup, to start the guest"),
+        ([&["primary", "--channel", "127.0.0.1:0"], &pair[..]].concat(), "waiting for a standby, to start the guest"),
         ([&["backup", "--primary", &nobody], &pair[..]].concat(), "Connection refused"),
         (vec!["arbiter", "--id", "1", "--peers", &peers, "--client", "127.0.0.1:0", "--data", &data], "(number 2 at "),
         (vec!["agent", "--arbiter", &ensemble, "--data", &data], "waiting for the cluster: "),

@@ -7,7 +7,7 @@ use std::sync::mpsc::{self, TryRecvError};
 use std::time::Duration;
 
 use support::computers::Computers;
-use support::{PATIENCE, count_from, eventually};
+use support::{TIMEOUT, count_from, eventually};
 
 use crate::compose::has_healed;
 
@@ -22,7 +22,7 @@ pub struct Visitor {
 impl Visitor {
     pub fn new(computers: &Computers) -> Option<Self> {
         let connection = computers.within("you", || TcpStream::connect("127.0.0.1:8080")).ok()?;
-        connection.set_read_timeout(Some(PATIENCE)).unwrap();
+        connection.set_read_timeout(Some(TIMEOUT)).unwrap();
         Some(Visitor { connection: BufReader::new(connection), connections: None, requests: 0 })
     }
 

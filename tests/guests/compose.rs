@@ -220,7 +220,7 @@ fn messages_name_the_service_once_and_advise_what_works() {
     assert_eq!(states(user), ["running", "running", "running", "exited"]);
 
     let (printed, _) = user.gets("compose stop --timeout 0 a");
-    assert!(printed.starts_with("shop-a: the machine is being stopped\n"), "{printed}");
+    assert!(printed.starts_with("shop-a: stopping\n"), "{printed}");
 }
 
 #[test]

@@ -171,7 +171,7 @@ fn a_broker_is_reached_at_its_port_without_root_and_without_set_up() {
     let broker = Process::start("broker", command, None).unwrap();
     broker.hears("that it runs", |line| line.ends_with(" running").then_some(())).unwrap();
     let mut client = TcpStream::connect(broker.address("is at").unwrap()).unwrap();
-    client.set_read_timeout(Some(support::PATIENCE)).unwrap();
+    client.set_read_timeout(Some(support::TIMEOUT)).unwrap();
     // CONNECT of MQTT 3.1.1, and the CONNACK that accepts it.
     client.write_all(b"\x10\x0d\0\x04MQTT\x04\x02\0\x3c\0\x01c").unwrap();
     let mut answer = [0; 4];

@@ -16,7 +16,7 @@ use support::console::Console;
 use support::recording::image::image;
 use support::recording::machine::{Ran, Recording, boot, boot_image, read_log, record, replay};
 use support::recording::process::{lockstep, path, start, text};
-use support::{PATIENCE, eventually, recording};
+use support::{TIMEOUT, eventually, recording};
 
 /// Records and replays a guest, and checks that both executions are equal.
 fn record_and_replay(boot: &Boot, file: &Path, deadline: Duration) -> Ran {
@@ -181,7 +181,7 @@ fn a_guest_that_loops_for_ever_on_the_previous_machine_holds_up_nobody() {
         // The guest is in its loop when its last output is there and its execution point no longer changes.
         let mut before = None;
         eventually("the guest to spin", || {
-            let status = runtime.block_on(request::status(&address, PATIENCE)).expect("a status");
+            let status = runtime.block_on(request::status(&address, TIMEOUT)).expect("a status");
             assert!(matches!(status.guest, GuestState::Starting | GuestState::Running), "{status:?}");
             let now = (status.instant_exits, status.instant_polls, status.uptime_ms / 300);
             let still = before.is_some_and(|(exits, polls, at)| (exits, polls) == (now.0, now.1) && at + 2 < now.2);

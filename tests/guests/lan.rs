@@ -10,7 +10,7 @@ use lockstep_testbed::process::Process;
 use lockstep_testbed::site::Site;
 use nix::sys::socket::{setsockopt, sockopt};
 use support::offline::go_offline;
-use support::{PATIENCE, eventually};
+use support::{TIMEOUT, eventually};
 
 use crate::compose::services;
 use crate::containers::failed;
@@ -121,7 +121,7 @@ impl Lan {
 fn accept(listener: &TcpListener) -> TcpStream {
     listener.set_nonblocking(true).unwrap();
     let stream = eventually("the guest connects", || listener.accept().ok()).0;
-    stream.set_read_timeout(Some(PATIENCE)).and(stream.set_write_timeout(Some(PATIENCE))).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).and(stream.set_write_timeout(Some(TIMEOUT))).unwrap();
     stream
 }
 
@@ -143,7 +143,7 @@ fn replica(role: &str, arbiter: &Path, rest: &str) -> Process {
 
 fn tcp(address: &str) -> Result<String, ErrorKind> {
     let (mut stream, mut answer) = (TcpStream::connect(address).map_err(|error| error.kind())?, String::new());
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream.read_to_string(&mut answer).unwrap();
     Ok(answer.trim().into())
 }
@@ -151,7 +151,7 @@ fn tcp(address: &str) -> Result<String, ErrorKind> {
 /// The answer must come `from` this address.
 fn udp(to: &str, from: &str) -> Result<String, ErrorKind> {
     let (socket, mut answer) = (UdpSocket::bind("10.9.0.1:0").unwrap(), [0; 64]);
-    socket.set_read_timeout(Some(PATIENCE)).and(socket.set_broadcast(true)).and(socket.connect(from)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).and(socket.set_broadcast(true)).and(socket.connect(from)).unwrap();
     socket.send_to(b"?", to).unwrap();
     let length = socket.recv(&mut answer).map_err(|error| error.kind())?;
     Ok(String::from_utf8_lossy(&answer[..length]).into())
@@ -224,7 +224,7 @@ fn each_datagram_arrives_once_and_unwanted_broadcasts_stay_out() {
     let (_guest, ask) = lan.evaluator("--address 10.9.0.50,mac=02:00:00:00:00:50 -p 443:443/udp");
     let (socket, index) =
         lan.device(|| (UdpSocket::bind("[::]:9").unwrap(), nix::net::if_::if_nametoindex("guests").unwrap()));
-    socket.set_broadcast(true).and(socket.set_read_timeout(Some(PATIENCE))).unwrap();
+    socket.set_broadcast(true).and(socket.set_read_timeout(Some(TIMEOUT))).unwrap();
     let send = |size: usize, to: &str| _ = socket.send_to(&vec![0; size], to).unwrap();
     ask("listen(443)");
     for to in ["10.9.0.255:443", "224.0.0.1:443", &format!("[ff02::1%{index}]:443")] {
@@ -396,7 +396,7 @@ fn a_guest_can_be_the_dhcp_server() {
     let client = format!(
         "ip netns exec {} busybox udhcpc -i guests -fnq -T 1 -t {} -s /bin/true",
         lan.0.client(),
-        PATIENCE.as_secs()
+        TIMEOUT.as_secs()
     );
     // The guest boots only once it has a backup.
     process::run(&client).unwrap();

@@ -14,7 +14,7 @@ use lockstep_testbed::process;
 use lockstep_testbed::process::Process;
 use lockstep_testbed::site::{CLIENT, SERVER, Site, Visit, guests_address, net_option};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, connect, setsockopt, socket, sockopt};
-use support::PATIENCE;
+use support::TIMEOUT;
 use tempfile::TempDir;
 
 /// A network on which this thread is the client, and a root image with `programs/last_words.c`.
@@ -60,7 +60,7 @@ fn ask(host: &Process) -> TcpStream {
     setsockopt(&client, sockopt::RcvBuf, &4096).unwrap();
     connect(client.as_raw_fd(), &SockaddrStorage::from(SERVER)).unwrap();
     let mut client = TcpStream::from(client);
-    client.set_read_timeout(Some(PATIENCE)).unwrap();
+    client.set_read_timeout(Some(TIMEOUT)).unwrap();
     client.write_all(b"?").unwrap();
     client
 }
@@ -109,7 +109,7 @@ fn a_client_that_takes_nothing_gets_a_reset_and_the_machine_ends() {
 fn a_datagram_is_sent_although_its_socket_was_closed() {
     let bed = Bed::new();
     let receiver = UdpSocket::bind((CLIENT, SERVER.port())).unwrap();
-    receiver.set_read_timeout(Some(PATIENCE)).unwrap();
+    receiver.set_read_timeout(Some(TIMEOUT)).unwrap();
     let mut host = bed.run(&format!("datagram {CLIENT}"));
     let mut datagram = [0; 16];
     let length = receiver.recv(&mut datagram).unwrap();
@@ -131,7 +131,7 @@ fn a_slow_link_gets_all_packets_and_a_dead_one_does_not_keep_the_host() {
         let mut host = Process::lockstep("host", None, words(&line)).unwrap();
         host.control().unwrap();
         let (mut link, _) = link.accept().unwrap();
-        link.set_read_timeout(Some(PATIENCE)).unwrap();
+        link.set_read_timeout(Some(TIMEOUT)).unwrap();
         let (mut length, mut datagrams) = ([0; 4], 0);
         while reads && link.read_exact(&mut length).is_ok() {
             let mut frame = vec![0; u32::from_be_bytes(length) as usize];

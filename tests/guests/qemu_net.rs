@@ -9,7 +9,7 @@ use std::process::Command;
 use std::sync::Barrier;
 
 use support::qemu::Qemu;
-use support::{PATIENCE, Random, seed};
+use support::{Random, TIMEOUT, seed};
 
 /// Network settings for a guest at 10.9.0.2.
 const ADDRESS: &str = "ip=10.9.0.2/24 gw=10.9.0.1";
@@ -50,9 +50,9 @@ fn connect(port: u16) -> TcpStream {
 }
 
 fn try_connect(port: u16) -> std::io::Result<TcpStream> {
-    let stream = TcpStream::connect_timeout(&SocketAddr::from(([10, 9, 0, 2], port)), PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
+    let stream = TcpStream::connect_timeout(&SocketAddr::from(([10, 9, 0, 2], port)), TIMEOUT)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
     Ok(stream)
 }
 
@@ -107,7 +107,7 @@ fn echo_sends_back(card: &[&str]) {
     assert_eq!((&stream).read(&mut [0]).expect("an orderly end"), 0);
 
     let socket = UdpSocket::bind("10.9.0.1:0").expect("a UDP socket");
-    socket.set_read_timeout(Some(PATIENCE)).expect("a socket option");
+    socket.set_read_timeout(Some(TIMEOUT)).expect("a socket option");
     socket.connect("10.9.0.2:7").expect("a UDP socket");
     for length in [0, 1, 1472] {
         socket.send(&sent[..length]).expect("sent");

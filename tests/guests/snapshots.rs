@@ -76,7 +76,7 @@ volumes: {j: {x-lockstep: {size: 16M}}, t: {x-lockstep: {size: 16M}}}",
     count();
 
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let view = runtime.block_on(reader::look(&arbiter(user).parse().unwrap())).unwrap();
+    let view = runtime.block_on(reader::read_current(&arbiter(user).parse().unwrap())).unwrap();
     let port = &view.vms["shop-db"].runner().unwrap().control;
     let (hold, before) = (runtime.block_on(Hold::begin(Port::at(port))).unwrap(), count());
     eventually("the hold times out", || (count() > before + 2).then_some(()));

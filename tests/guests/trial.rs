@@ -109,7 +109,7 @@ fn kvm_survives_a_signal_during_its_first_run() {
 fn replica_on_a(agents: &Agents, vm: &str, other_than: u32) -> (u32, bool) {
     let pid = agents.sees("a protected VM has a replica on a", |view| {
         let vm = view.vms.get(vm).filter(|vm| agents.hosts_of(vm).is_some())?;
-        vm.sides.iter().find(|it| it.host == "a" && it.process.pid != other_than).map(|it| it.process.pid)
+        vm.replicas.iter().find(|it| it.host == "a" && it.process.pid != other_than).map(|it| it.process.pid)
     });
     let pid = pid.unwrap();
     let mut files = fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flat_map(|file| file?.path().read_link());

@@ -11,7 +11,7 @@ use lockstep_machine::log::codec::Encoder;
 use lockstep_machine::machine::interface::Halt;
 use lockstep_machine::machine::{Machine, Tracking};
 use lockstep_machine::os::host_events::HostEvents;
-use lockstep_testbed::PATIENCE;
+use lockstep_testbed::TIMEOUT;
 use support::recording::machine::boot;
 use tokio::time::timeout;
 
@@ -25,7 +25,7 @@ async fn a_panic_of_the_vcpu_thread_is_reported() {
     let mut guest = Guest::live(machine.into(), None, recording, environment).expect("a thread");
     // This is called on the vCPU thread.
     events.request_capture(Box::new(|_| panic!("injected by this test")));
-    let report = timeout(PATIENCE, guest.next_report()).await.expect("the driver waits for this report");
+    let report = timeout(TIMEOUT, guest.next_report()).await.expect("the driver waits for this report");
     assert!(matches!(report, VcpuReport::Done(Err(Halt::Failed { .. }))));
     guest.stop().await;
 }

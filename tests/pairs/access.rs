@@ -91,10 +91,10 @@ fn another_user_reads_the_status_and_needs_keys_for_more() {
     assert!(!stranger.does(&format!("vms --json {arbiter}")).contains("heartbeat_ms"), "it reads the specification");
     as_stranger(|| {
         let mut backup = TcpStream::connect(&side.channel).unwrap();
-        backup.write_all(b"a backup's greeting").unwrap();
+        backup.write_all(b"a standby's greeting").unwrap();
         assert!(!matches!(backup.read(&mut [0]), Ok(1)));
     });
-    eventually("the primary refuses a backup", || {
+    eventually("the primary refuses a standby", || {
         cluster.agents.logs().contains("port for backups: permission").then_some(())
     });
 
@@ -194,7 +194,7 @@ fn a_secret_of_the_environment_reaches_the_guest_and_is_shown_nowhere() {
     let alone = start(format!("run --detached --http 127.0.0.1:0 {program}"));
     // It waits for a second host.
     let protect = start(format!("protect vm --timeout 2000 {program}"));
-    cluster.sees("its primary", |view| view.vms.get("vm")?.sides.first().map(drop));
+    cluster.sees("its primary", |view| view.vms.get("vm")?.replicas.first().map(drop));
     let mut shown = vec![web::get(&web::site(&alone), "/api/cluster")];
     for process in std::fs::read_dir("/proc").unwrap().flatten() {
         shown.push(String::from_utf8_lossy(&std::fs::read(process.path().join("cmdline")).unwrap_or_default()).into());

@@ -31,7 +31,7 @@ fn changes_wait_for_the_next_boot() {
 
     let before = cluster.sees("a generation", |view| Some(view.vms["vm"].generation()));
     cluster.agents.signal_replicas(protector, Signal::SIGKILL);
-    cluster.sees("another backup", |view| {
+    cluster.sees("another standby", |view| {
         cluster.agents.hosts_of(&view.vms["vm"]).filter(|_| view.vms["vm"].generation() > before)
     });
 
@@ -55,7 +55,7 @@ fn a_specification_that_cannot_boot_is_corrected() {
 fn a_vm_that_waits_to_boot_boots_with_its_changes() {
     let mut cluster = Cluster::of(&["alpha"], 64);
     cluster.does("protect vm --memory 32 --timeout 1000 --guest idle --no-wait");
-    let memory = |view: &View| view.vms.get("vm")?.sides.first()?.memory_mib;
+    let memory = |view: &View| view.vms.get("vm")?.replicas.first()?.memory_mib;
     assert_eq!(cluster.sees("its primary", memory), 32);
     cluster.does("protect vm --memory 40 --no-wait");
     cluster.sees("another primary", |view| memory(view).filter(|mib| *mib == 40));
@@ -74,7 +74,7 @@ fn only_a_new_vm_waits_for_a_backup_that_no_host_can_be() {
         };
         let new = format!("protect {vm} --memory 32 --guest idle --protect {vm}");
         let waiting = cluster.agents.begin(&program(), &new).unwrap();
-        cluster.sees("its primary", |view| view.vms.get(vm)?.sides.first().map(drop));
+        cluster.sees("its primary", |view| view.vms.get(vm)?.replicas.first().map(drop));
         if vm == "checkpoint" {
             eventually("its pause", || is(&["paused"]));
         }
@@ -89,7 +89,7 @@ fn only_a_new_vm_waits_for_a_backup_that_no_host_can_be() {
         cluster.does(&format!("protect {vm} --backups 1 --no-wait"));
         for command in ["restart", "update --memory 30"] {
             let said = cluster.does(&format!("{command} {vm} --grace 0"));
-            assert!(said.contains("runs on alpha, unprotected: no host can be its backup"), "{said}");
+            assert!(said.contains("runs on alpha, unprotected: no host can be its standby"), "{said}");
             eventually("its start", || is(&["running", "idle"]));
         }
     }

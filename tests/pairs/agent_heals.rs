@@ -27,7 +27,7 @@ const PROTECT: &str = "protect vm --memory 32 --timeout 1000 --guest transcript 
 
 /// The console ports of a VM's hosts.
 fn consoles(view: &View) -> Option<Vec<String>> {
-    Some(view.vms.get("vm")?.sides.iter().map(|side| side.control.clone()).collect())
+    Some(view.vms.get("vm")?.replicas.iter().map(|side| side.control.clone()).collect())
 }
 
 fn spare([runner, protector]: [&str; 2]) -> &'static str {
@@ -67,7 +67,7 @@ fn what_is_lost_is_made_up_for_without_a_person() {
     load.finish(&mut random);
     let ended = |view: &View| {
         let vm = &view.vms["vm"];
-        vm.placement.as_ref()?.is.ended.clone().filter(|_| vm.sides.is_empty())
+        vm.placement.as_ref()?.is.ended.clone().filter(|_| vm.replicas.is_empty())
     };
     cluster.sees("how it has ended", ended);
     assert!(cluster.refuses("place vm --primary alpha").contains("no host runs `vm`"));
@@ -197,7 +197,7 @@ fn a_person_moves_it_and_takes_it_back() {
     cluster.does("unprotect vm");
     let alone = |view: &View| {
         let vm = &view.vms["vm"];
-        (vm.condition() == Condition::Unprotected && vm.sides.len() == 1).then(|| vm.sides[0].host.clone())
+        (vm.condition() == Condition::Unprotected && vm.replicas.len() == 1).then(|| vm.replicas[0].host.clone())
     };
     assert_eq!(cluster.sees("it runs alone", alone), "alpha");
     cluster.does("protect vm --backups 1");
@@ -266,7 +266,7 @@ fn an_agent_that_stands_still_or_starts_again_does_nothing_twice() {
 
     // The backup's host is stopped with everything on it until the third host protects the VM. When it resumes, its
     // process ends.
-    let now = now.as_deref().and_then(|host| HOSTS.into_iter().find(|name| *name == host)).expect("a backup");
+    let now = now.as_deref().and_then(|host| HOSTS.into_iter().find(|name| *name == host)).expect("a standby");
     let next = spare([runner, now]);
     cluster.agents.signal(now, Signal::SIGSTOP);
     let healed = |view: &View| {
@@ -313,7 +313,7 @@ fn an_agent_starts_processes_after_its_program_was_replaced() {
     let gets_another_backup = || {
         let before = cluster.sees("a generation", |view| Some(view.vms["vm"].generation()));
         cluster.agents.signal_replicas("beta", Signal::SIGKILL);
-        cluster.sees("another backup", |view| {
+        cluster.sees("another standby", |view| {
             let vm = &view.vms["vm"];
             cluster.agents.hosts_of(vm).filter(|_| vm.generation() > before)
         });

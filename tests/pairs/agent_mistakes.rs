@@ -31,7 +31,7 @@ fn an_update_that_does_not_start_leaves_the_old_version_running() {
         ("-- nosuchprogram".into(), "nosuchprogram"),
         ("--workdir /nowhere".into(), "no directory /nowhere"),
         ("--unset volume --root /nowhere/root.img".into(), "no host has /nowhere/root.img"),
-        ("--env A=2 --backups 1".into(), "only with a backup"),
+        ("--env A=2 --backups 1".into(), "only with a standby"),
         ("--memory 500".into(), "500 are needed"),
         ("--rollback".into(), "no previous settings"),
     ] {
@@ -92,7 +92,7 @@ fn a_volume_that_a_vm_has_is_refused_to_others() {
     // A VM that waits for its first backup has not taken its volume yet.
     cluster.does("volume create w --size 1M --chain 1");
     cluster.does("protect waiting --guest idle --memory 32 --disk chain://w --no-wait");
-    cluster.sees("its primary", |view| view.vms.get("waiting")?.sides.first().map(drop));
+    cluster.sees("its primary", |view| view.vms.get("waiting")?.replicas.first().map(drop));
     assert!(cluster.refuses("volume delete w").contains("`waiting` has the volume `w`, or boots with it"));
     cluster.does("stop waiting");
     cluster.does("volume delete w");

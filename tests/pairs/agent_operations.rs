@@ -120,6 +120,6 @@ fn a_stop_reaches_a_primary_that_is_still_starting() {
     });
     cluster.sees("it has run, and is down", |view| {
         let vm = &view.vms["vm"];
-        (vm.generation() > 0 && vm.sides.is_empty() && vm.placement.as_ref()?.is.ended.is_some()).then_some(())
+        (vm.generation() > 0 && vm.replicas.is_empty() && vm.placement.as_ref()?.is.ended.is_some()).then_some(())
     });
 }

@@ -41,7 +41,7 @@ fn a_removed_vm_without_a_backup_is_ended_when_its_host_returns() {
     let cluster = Cluster::of(&HOSTS[..2], 400);
     cluster.does("protect vm --guest idle --backups 0 --primary alpha");
     cluster.agents.signal("alpha", Signal::SIGSTOP);
-    let old = cluster.sees("its loss", |view| view.vms.get("vm").filter(|vm| vm.sides.is_empty())?.register.clone());
+    let old = cluster.sees("its loss", |view| view.vms.get("vm").filter(|vm| vm.replicas.is_empty())?.register.clone());
     cluster.does("forget vm");
     resume(&cluster, "alpha");
     cluster.sees("no VM", |view| (view.vms.is_empty() && view.orphans.is_empty()).then_some(()));

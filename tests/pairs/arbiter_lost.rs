@@ -138,7 +138,7 @@ fn a_pair_whose_register_is_gone_says_so_before_anybody_dies_and_goes_on_when_it
 
     // The same holds for a register that has gone back to a backup.
     std::fs::rename(&here, here.with_extension("newer")).expect("and lost again");
-    std::fs::rename(&backup, &here).expect("the backup in its place");
+    std::fs::rename(&backup, &here).expect("the standby in its place");
     let older = RegisterStatus::Gone { expected: 2, held: Some(1) };
     pair.says(1, "that it is older", |status| status.arbiter.as_ref().filter(|it| it.register == older).map(drop));
     let (ok, text) = lockstep(&["register", &pair.consoles[1], "--arbiter", &arbiter]);
@@ -197,5 +197,5 @@ fn a_primary_that_gets_a_signal_while_it_waits_does_not_rejoin() {
     std::fs::rename(&away, &here).expect("and back");
     pair.side_mut(0).ends().unwrap();
     let said = pair.side(0).said();
-    assert!(!said.iter().any(|line| line.contains("joining as its backup")), "{said:?}");
+    assert!(!said.iter().any(|line| line.contains("joining as its standby")), "{said:?}");
 }

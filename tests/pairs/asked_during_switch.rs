@@ -9,11 +9,11 @@ use lockstep_hypervisor::status::GuestState;
 use lockstep_os::task::Runtime;
 use support::account::Account;
 use support::pair::{Pair, Setup};
-use support::{PATIENCE, eventually};
+use support::{TIMEOUT, eventually};
 
 fn ask(address: &str, command: Command) -> Answer {
     let runtime = Runtime::single_threaded().expect("a runtime");
-    runtime.block_on(request::command(address, command, PATIENCE)).expect("the host answers")
+    runtime.block_on(request::command(address, command, TIMEOUT)).expect("the host answers")
 }
 
 /// Switches the machine to the second host, and calls `meanwhile` while the machine is stopped for the transfer.

@@ -9,7 +9,7 @@ use std::process::Command;
 use lockstep_testbed::process::Process;
 use serde_json::json;
 use support::registry::{Image, Layer, Registry};
-use support::{PATIENCE, eventually};
+use support::{TIMEOUT, eventually};
 
 use crate::agent_cluster::{Cluster, HOSTS};
 
@@ -98,7 +98,7 @@ impl Reader<'_> {
     /// Does what `nc` does.
     fn asks(&self, request: &str) -> std::io::Result<String> {
         let mut server = TcpStream::connect(&self.forward.as_ref().expect("a forwarded port").1)?;
-        server.set_read_timeout(Some(PATIENCE))?;
+        server.set_read_timeout(Some(TIMEOUT))?;
         server.write_all(format!("{request}\n").as_bytes())?;
         let mut answer = String::new();
         server.read_to_string(&mut answer).map(|_| answer)
@@ -135,8 +135,8 @@ fn a_watchpoint_leads_from_a_crash_to_a_request_before_the_failover() {
     cluster.agents.kill(primary);
     // The new backup saves the crash too, but has not seen its cause.
     let [_, newcomer] = cluster.protected("greeter", Some(primary));
-    let control = cluster.sees("the new backup", |view| {
-        Some(view.vms["greeter"].sides.iter().find(|side| side.host == newcomer)?.control.clone())
+    let control = cluster.sees("the new standby", |view| {
+        Some(view.vms["greeter"].replicas.iter().find(|side| side.host == newcomer)?.control.clone())
     });
     eventually("it keeps a stretch", || support::console::status(&control, None)?.stretch);
     reader.follows(after);

@@ -57,7 +57,7 @@ fn guest_and_backup_agree_on_every_error_of_the_primarys_disk() {
                 pair.operations()
             );
         } else {
-            panic!("the backup has left: {:?}", pair.backup().said());
+            panic!("the standby has left: {:?}", pair.backup().said());
         }
         pair.joins(None, "");
         pair.goes_on(200);

@@ -17,7 +17,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use support::linux::busybox_image;
 use support::pair::{Pair, Setup};
-use support::{PATIENCE, Random, eventually};
+use support::{Random, TIMEOUT, eventually};
 
 const USERS: (&str, &str) = ("passwd", "root:x:0:0::/root:/bin/sh\napp:x:7:8::/home/app:/bin/sh\n");
 
@@ -114,7 +114,7 @@ fn has_output(from: &impl std::os::fd::AsFd, within: Duration) -> bool {
 fn hears(from: &mut (impl Read + std::os::fd::AsFd), wanted: &str) {
     let (mut heard, mut byte) = (Vec::new(), [0]);
     while !heard.ends_with(wanted.as_bytes()) {
-        let more = has_output(from, PATIENCE) && from.read(&mut byte).unwrap_or(0) == 1;
+        let more = has_output(from, TIMEOUT) && from.read(&mut byte).unwrap_or(0) == 1;
         assert!(more, "no {wanted:?} in {:?}", String::from_utf8_lossy(&heard));
         heard.extend(byte);
     }

@@ -81,7 +81,7 @@ fn fail(failure: Failure, job: Job, random: &mut Random, pauses: &mut Pauses) {
         None => eventually("one goes on alone", || alive(0).or_else(|| alive(1))),
     };
     if survivor == 1 {
-        let first = load.console.sees("the console moves to the backup", |seen| {
+        let first = load.console.sees("the console moves to the standby", |seen| {
             let moved = seen.attached.iter().any(|attachment| attachment.generation == 2);
             let first = seen.first_output_in(2);
             (moved && (first.is_some() || !load.goes_on(seen))).then_some(first)

@@ -9,7 +9,7 @@ use std::thread;
 use lockstep_hypervisor::control::request;
 use lockstep_machine::log::frame::FrameKind;
 use lockstep_os::task::Runtime;
-use support::PATIENCE;
+use support::TIMEOUT;
 use support::console::{Console, Seen};
 use support::pair::{Pair, Setup};
 
@@ -40,7 +40,7 @@ fn a_backup_joins_while_a_snapshot_is_taken() {
     let address = pair.consoles[0].clone();
     let snapshot = thread::spawn(move || {
         let mut last = None;
-        let taken = request::snapshot(&address, PATIENCE, |frame, _| {
+        let taken = request::snapshot(&address, TIMEOUT, |frame, _| {
             if frame.kind == FrameKind::Chunk && last == Some(FrameKind::Transfer) {
                 begins.send(()).expect("the test waits");
                 may_go_on.recv().expect("the test says so");
@@ -51,7 +51,7 @@ fn a_backup_joins_while_a_snapshot_is_taken() {
         let runtime = Runtime::single_threaded().expect("a runtime");
         (runtime.block_on(taken).map(|answer| answer.accepted), last)
     });
-    begun.recv_timeout(PATIENCE).expect("the snapshot begins");
+    begun.recv_timeout(TIMEOUT).expect("the snapshot begins");
     let over = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {

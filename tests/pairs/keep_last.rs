@@ -127,14 +127,14 @@ fn the_backup_keeps_a_server_with_a_disk_and_a_network_and_goes_on_after_a_failo
     let mut pair = DiskPair::start(Some(Site::new(2, 0).unwrap()), Disks::SharedBackupReads, &setup, "");
     pair.joins(None, "");
     let crowd = Crowd::gather(SERVER, &pair.site().client(), 2, &mut Random::new(seed()));
-    reports(pair.live(), "that it leaves the work to its backup", |status| status.stretch.is_none().then_some(()));
+    reports(pair.live(), "that it leaves the work to its standby", |status| status.stretch.is_none().then_some(()));
     let mut saved = vec![saves(pair.backup())];
     pair.kills_live();
     saved.push(saves(pair.live()));
 
     // A new backup takes the work over, and the primary takes it back when that one is lost.
     pair.joins(None, "");
-    reports(pair.live(), "that it leaves the work to its backup", |status| status.stretch.is_none().then_some(()));
+    reports(pair.live(), "that it leaves the work to its standby", |status| status.stretch.is_none().then_some(()));
     saved.push(saves(pair.backup()));
     pair.kills_backup();
     saved.push(saves(pair.live()));

@@ -170,10 +170,10 @@ fn stage(said: &[String]) -> &'static str {
     }
 }
 
-/// Waits until a state other than `usual` appears, or until `patience` has passed.
-fn aim(ground: &Ground, usual: &[&str], patience: Duration) {
+/// Waits until a state other than `usual` appears, or until `timeout` has passed.
+fn aim(ground: &Ground, usual: &[&str], timeout: Duration) {
     let begun = Instant::now();
-    while begun.elapsed() < patience && ground.states().iter().all(|state| usual.contains(&state.as_str())) {}
+    while begun.elapsed() < timeout && ground.states().iter().all(|state| usual.contains(&state.as_str())) {}
 }
 
 fn round(
@@ -237,7 +237,7 @@ fn round(
             said_before = ground.pair.side(backup).said().len();
             ground.pair.signal(host, Signal::SIGSTOP);
             if aimed {
-                eventually("the backup gives its primary up", || {
+                eventually("the standby gives its primary up", || {
                     (stage(&ground.pair.side(backup).said()[said_before..]) != "following").then_some(())
                 });
             } else {
@@ -312,8 +312,8 @@ fn round(
                 Fate::GoesOn
             } else {
                 // The backup did not protect the guest yet.
-                assert_eq!(during, During::Transfer, "a backup that was protecting the guest lives on: {states:?}");
-                assert_ne!(states[1], "following", "a backup that followed lives on");
+                assert_eq!(during, During::Transfer, "a standby that was protecting the guest lives on: {states:?}");
+                assert_ne!(states[1], "following", "a standby that followed lives on");
                 if hit == Hit::SleepHost {
                     ground.runs_on(host);
                     Fate::GoesOn

@@ -12,7 +12,7 @@ use nix::libc::linger;
 use nix::sys::socket::{setsockopt, sockopt};
 use support::net::{open, start};
 use support::pair::Setup;
-use support::{PATIENCE, eventually};
+use support::{TIMEOUT, eventually};
 
 /// A guest that serves Redis clients, and a client connection.
 fn serving(site: &Site, card: &str) -> (Process, Connection) {
@@ -46,7 +46,7 @@ fn a_client_writes_a_million_requests_before_it_reads() {
     let site = Site::new(2, 0).unwrap();
     let (_guest, client) = serving(&site, "");
     let mut stream = client.socket().expect("its socket");
-    stream.set_write_timeout(Some(PATIENCE)).expect("a socket takes a time-out");
+    stream.set_write_timeout(Some(TIMEOUT)).expect("a socket takes a time-out");
     stream.write_all(&b"PING\r\n".repeat(REQUESTS)).expect("the server reads on");
     let mut answers = vec![0; REQUESTS * b"+PONG\r\n".len()];
     stream.read_exact(&mut answers).expect("all answers");

@@ -58,7 +58,7 @@ fn end(crowd: Crowd, capture: Capture, survivor: usize, since: Instant) -> Vec<H
     let heard = capture.one_after_the_other();
     let of_b = heard.iter().filter(|heard| heard.side == 1).count();
     match survivor {
-        0 => assert_eq!(of_b, 0, "the backup spoke, and did not live"),
+        0 => assert_eq!(of_b, 0, "the standby spoke, and did not live"),
         _ => {
             let first = heard.iter().find(|heard| heard.side == 1).expect("the survivor is heard");
             assert!(ANNOUNCEMENTS.contains(&first.kind), "the survivor speaks before it says where it is: {first:?}");
@@ -105,7 +105,7 @@ fn the_primary_is_cut_off_from_its_clients() {
 
 #[test]
 fn the_primary_is_cut_off_from_its_clients_and_its_backup() {
-    times("the primary's cables to the clients and to the backup cut", |random| {
+    times("the primary's cables to the clients and to the standby cut", |random| {
         let site = Site::new(2, 0).unwrap();
         let mut pair = Pair::on(&site, &Setup::redis());
         let (crowd, capture) = begin(&pair, &site, random);
@@ -177,7 +177,7 @@ fn the_primary_is_asleep() {
 
 #[test]
 fn the_backup_is_asleep() {
-    times("the backup stopped", |random| {
+    times("the standby stopped", |random| {
         let site = Site::new(2, 0).unwrap();
         let mut pair = Pair::on(&site, &Setup::redis());
         let (crowd, capture) = begin(&pair, &site, random);

@@ -11,7 +11,7 @@ use lockstep_testbed::load::redis::{Connection, Reply};
 use lockstep_testbed::pair::words;
 use lockstep_testbed::process::{Process, run};
 use lockstep_testbed::site::{CLIENT, Machine, NAMES, Site, Visit, arbiter_address, guests_address};
-use lockstep_testbed::{PATIENCE, process};
+use lockstep_testbed::{TIMEOUT, process};
 use nix::sys::signal::Signal;
 use support::linux::{image_with, redis_image};
 use support::net::crowd::Crowd;
@@ -31,13 +31,13 @@ fn on_host(host: usize, port: u16) -> SocketAddr {
 
 fn connect(address: SocketAddr) -> TcpStream {
     let stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream
 }
 
 fn udp(address: (&str, u16)) -> UdpSocket {
     let socket = UdpSocket::bind(address).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket
 }
 
@@ -49,7 +49,7 @@ impl Orders {
     fn at(address: SocketAddr) -> Self {
         eventually("the guest listens", || {
             let mut orders = Orders(BufReader::new(TcpStream::connect(address).ok()?));
-            orders.0.get_ref().set_read_timeout(Some(PATIENCE)).unwrap();
+            orders.0.get_ref().set_read_timeout(Some(TIMEOUT)).unwrap();
             orders.0.get_mut().write_all(b"1\n").ok()?;
             (orders.0.read_line(&mut String::new()).ok()? > 0).then_some(orders)
         })

@@ -54,7 +54,7 @@ fn separated_from_each_other_exactly_one_lives() {
             assert!(all.output.starts_with(&witness.seen().output), "a host showed what never happened");
         }
     }
-    println!("the primary lived {} times, the backup {}", survivors[0], survivors[1]);
+    println!("the primary lived {} times, the standby {}", survivors[0], survivors[1]);
 }
 
 /// Ways to make the arbiter unusable.

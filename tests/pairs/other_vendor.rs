@@ -11,7 +11,7 @@ use lockstep_testbed::site::{SERVER, Site, guests_address, net_option};
 use nix::sys::signal::Signal;
 use support::console::reports;
 use support::linux::redis_image;
-use support::{PATIENCE, eventually};
+use support::{TIMEOUT, eventually};
 
 const REAL: usize = 0;
 const EMULATED: usize = 1;
@@ -71,7 +71,7 @@ fn fails_over_both_ways(first: usize) {
     let (mut connection, mut numbers) = (None, 1..);
     let mut counts = || {
         let server = connection.get_or_insert_with(|| BufReader::new(eventually("the server", connect)));
-        server.get_ref().set_read_timeout(Some(PATIENCE)).unwrap();
+        server.get_ref().set_read_timeout(Some(TIMEOUT)).unwrap();
         for number in numbers.by_ref().take(100) {
             server.get_ref().write_all(b"INCR n\r\n").unwrap();
             assert_eq!(server.lines().next().unwrap().unwrap(), format!(":{number}"));

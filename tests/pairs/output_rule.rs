@@ -91,7 +91,7 @@ fn what_has_left_a_killed_primary_is_what_the_backup_goes_on_from() {
         check_covered(&pair, &left);
         let later = pair.witness(1).attached();
         let seen = load.finish(&mut random);
-        assert!(seen.output.starts_with(&left.output), "the backup goes on from something else than what had left");
+        assert!(seen.output.starts_with(&left.output), "the standby goes on from something else than what had left");
         let all = later.sees("the guest's end", |seen| seen.ended.is_some().then(|| seen.output.clone()));
         assert!(all == seen.output, "two clients saw two machines");
         assert!(pair.side_mut(1).ends().unwrap().code().is_some());

@@ -73,7 +73,7 @@ fn a_switch_that_cannot_be_is_refused_and_nothing_changes() {
     let site = Site::new(2, 0).unwrap();
     let mut pair = Pair::alone(&site, &Setup::redis());
     let crowd = Crowd::gather(SERVER, &site.client(), CLIENTS, &mut random);
-    refused(&pair, 0, "there is no backup that could take over");
+    refused(&pair, 0, "there is no standby that could take over");
     pair.joins(1);
     pair.protected(0);
     refused(&pair, 1, "this host does not run the machine");
@@ -125,7 +125,7 @@ fn a_host_that_is_back_becomes_the_backup_by_itself() {
     pair.protected(1);
     pair.agrees(1);
     eventually("the one that came back says what it does", || {
-        pair.side(0).said().iter().any(|line| line.contains("as a backup")).then_some(())
+        pair.side(0).said().iter().any(|line| line.contains("as a standby")).then_some(())
     });
     crowd.turn_the_page();
     pair.operates("switch");

@@ -89,7 +89,7 @@ fn recovers(pair: &mut DiskPair, disks: Disks, images: &[PathBuf], guest: &Setup
             assert_eq!(image.metadata().expect("an image").blocks(), 0, "{stamps:?}: {at} has changed");
             continue;
         }
-        let words = ["is a backup's copy", "stale", "incomplete copy"];
+        let words = ["is a standby's copy", "stale", "incomplete copy"];
         assert!(refused(pair, image, guest, &words), "{stamps:?}: {at} must not be used");
     }
     // A backup won the generation but died before it changed its image. The images alone cannot show this.

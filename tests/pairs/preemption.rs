@@ -13,7 +13,7 @@ use support::linux::{compiled_image, image_with};
 use support::load::kills;
 use support::pair::{Pair, Setup};
 use support::recording::process::{lockstep, path, text};
-use support::{PATIENCE, Random, seed};
+use support::{Random, TIMEOUT, seed};
 
 /// Digests, snapshots and joins make the host take faults of its own, which must leave no trace.
 #[test]
@@ -70,7 +70,7 @@ fn keeps_its_connections(program: &str, source: &str) {
     let mut clients = site.client().within(|| Counting::begin(SERVER, 4)).unwrap();
     let (runtime, mut random, rounds) = (Runtime::single_threaded().unwrap(), Random::new(seed()), kills(1) as usize);
     let mut go_on = || {
-        let answered = runtime.block_on(async { tokio::time::timeout(PATIENCE, clients.wait_for(20)).await });
+        let answered = runtime.block_on(async { tokio::time::timeout(TIMEOUT, clients.wait_for(20)).await });
         assert_eq!(answered, Ok(true));
     };
     for primary in (0..rounds).map(|round| round % 2) {

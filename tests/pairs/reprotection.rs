@@ -100,7 +100,7 @@ fn a_survivor_takes_the_next_backup_again_and_again() {
     let mut pauses: Vec<Duration> =
         switches.iter().flat_map(|&(since, until)| seen.pauses_between(since, Some(until))).collect();
     print_pauses("longest wait of each client across a switch", &mut pauses);
-    print_pauses("start of the backup's process to protected", &mut transfers);
+    print_pauses("start of the standby's process to protected", &mut transfers);
     print_pauses("guest stop at the end of a transfer", &mut stops);
     println!("sent for the state, bytes: least {:?}, most {:?}", sent.iter().min(), sent.iter().max());
     // This is not a measure of speed: clients would give up a guest that stops for so long.

@@ -183,7 +183,7 @@ fn a_lossy_link() {
     primary.kill();
     // After many lost packets, the primary may already have given the backup up and run alone. Then the guest died with
     // it.
-    let protected = primary.said().iter().all(|line| !line.contains("lost the backup"));
+    let protected = primary.said().iter().all(|line| !line.contains("lost the standby"));
     if protected {
         assert_eq!(hosts.one_lives(&[1]), 1);
         load.finish(&mut random);

@@ -26,7 +26,7 @@ fn a_backup_of_the_previous_release_takes_over_a_guest_that_was_ahead_of_its_vol
     goes_on(&primary);
     let place = format!("--name vm --arbiter {} --host b --control 127.0.0.1:0 --channel 127.0.0.1:0", store.arbiter);
     let backup = format!("backup {place} --disk chain://v --primary {}", primary.address("logging channel").unwrap());
-    let backup = Process::start("old backup", lockstep_at(&super::released(), words(&backup)), None).unwrap();
+    let backup = Process::start("old standby", lockstep_at(&super::released(), words(&backup)), None).unwrap();
     reports(&primary, "protection", |status| (status.state == Phase::Protected).then_some(()));
     goes_on(&primary);
     assert!(!backup.said().iter().any(|line| line.contains("cannot")), "{:?}", backup.said());

@@ -30,7 +30,7 @@ fn a_backup_that_has_diverged_takes_over_and_contradicts_nothing() {
         pair.protected(backup);
     }
     pair.nothing_is_wrong();
-    println!("{rounds} kills after the backup had computed another value, and no line contradicted");
+    println!("{rounds} kills after the standby had computed another value, and no line contradicted");
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn another_model_is_a_backup_only_for_a_guest_that_takes_any() {
         let Some(is_verified) = is_verified else {
             assert!(format!("{:#}", backup.succeeds().unwrap_err()).contains("--any-cpu"));
             pair.side(0)
-                .hears("its refusal", |line| line.contains("refused a backup: CPU kind").then_some(()))
+                .hears("its refusal", |line| line.contains("refused a standby: CPU kind").then_some(()))
                 .unwrap();
             continue;
         };

@@ -25,7 +25,7 @@ fn a_browser_shows_what_happened_to_a_vm_also_after_its_host_has_died() {
     let options = ["--http", "0"].map(str::to_owned).to_vec();
     let mut pair = Pair::start(&Setup { options, ..Setup::of("transcript tick") });
     let sites = pair.sides().map(site);
-    eventually("the backup is ready", || (ask(&sites[1], "GET /health", "").0 == 200).then_some(()));
+    eventually("the standby is ready", || (ask(&sites[1], "GET /health", "").0 == 200).then_some(()));
     for (site, host, role) in [(&sites[0], "first", "primary"), (&sites[1], "second", "backup")] {
         let metrics = get(site, "/metrics");
         let line = format!(r#"lockstep_vm_role{{vm="vm",host="{host}",role="{role}"}} 1.0"#);

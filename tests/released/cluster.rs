@@ -73,7 +73,7 @@ fn a_cluster_starts_again_from_the_records_of_its_arbiter_and_its_agents(release
     let guest = spec.guest.as_ref().unwrap();
     assert_eq!((guest.name.as_str(), &guest.arguments[..]), ("transcript", &["hz=50".to_owned()][..]));
     assert_eq!((spec.memory_mib, spec.timeout_ms, spec.require["rack"].as_str()), (16, 5000, "7"));
-    assert_eq!((placement.primary.as_deref(), placement.backup.as_deref()), (Some("alpha"), Some("beta")));
+    assert_eq!((placement.primary.as_deref(), placement.standby.as_deref()), (Some("alpha"), Some("beta")));
     assert_eq!(vm.register.as_ref().unwrap().host_name, "alpha");
 
     // `--restart` boots the VM only if its agents' own records say that its processes are gone.

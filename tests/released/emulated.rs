@@ -197,7 +197,7 @@ fn a_recording_continues_a_snapshot(stored: &Stored) {
 fn a_server_keeps_its_data(stored: &Stored) {
     let guest = Guest::start(stored, "run --detached --from kv.snapshot --net tap=tap0");
     let mut server = eventually("the server accepts", || TcpStream::connect("10.9.0.2:6379").ok());
-    server.set_read_timeout(Some(support::PATIENCE)).unwrap();
+    server.set_read_timeout(Some(support::TIMEOUT)).unwrap();
     server.write_all(b"*2\r\n$3\r\nGET\r\n$3\r\nkey\r\n").unwrap();
     let mut answer = [0; 10];
     server.read_exact(&mut answer).unwrap();

@@ -15,15 +15,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use support::{PATIENCE, count_from};
+use support::{TIMEOUT, count_from};
 
 use catalogue::{Service, service, services};
 use files::Files;
 use trial::Verdicts;
 
 /// The longest wait for one step of a service. `LOCKSTEP_SECONDS` changes it.
-fn patience() -> Duration {
-    Duration::from_secs(count_from("LOCKSTEP_SECONDS", PATIENCE.as_secs()))
+fn timeout() -> Duration {
+    Duration::from_secs(count_from("LOCKSTEP_SECONDS", TIMEOUT.as_secs()))
 }
 
 /// Tries a service with this host's own packages: a program, and one more file or directory.

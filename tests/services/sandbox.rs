@@ -12,7 +12,7 @@ use lockstep_testbed::site::Namespace;
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::catalogue::project;
-use crate::patience;
+use crate::timeout;
 
 /// A running script. All its processes end with it.
 pub struct Sandbox {
@@ -78,7 +78,7 @@ impl Sandbox {
                 Err(RecvTimeoutError::Timeout) => check()?,
                 Err(RecvTimeoutError::Disconnected) => bail!("it has ended without printing {text:?}"),
             }
-            ensure!(begun.elapsed() < patience(), "it does not print {text:?}");
+            ensure!(begun.elapsed() < timeout(), "it does not print {text:?}");
         }
     }
 

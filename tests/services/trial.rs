@@ -14,7 +14,7 @@ use support::console::{Console, status};
 use crate::catalogue::{Service, Start};
 use crate::files::Files;
 use crate::sandbox::Sandbox;
-use crate::{data, patience};
+use crate::{data, timeout};
 
 /// What `init.sh` prints.
 const STARTED: &str = "the service was started";
@@ -58,7 +58,7 @@ pub fn server_script(service: &Service, start: Start) -> String {
 pub fn wait(what: &str, mut look: impl FnMut() -> anyhow::Result<bool>) -> anyhow::Result<()> {
     let begun = Instant::now();
     while !look()? {
-        ensure!(begun.elapsed() < patience(), "waited in vain until {what}");
+        ensure!(begun.elapsed() < timeout(), "waited in vain until {what}");
         std::thread::sleep((begun.elapsed() / 10).clamp(Duration::from_millis(5), Duration::from_millis(200)));
     }
     Ok(())
@@ -206,9 +206,9 @@ pub fn protected(service: &Service, files: &Files, log: &Path) -> anyhow::Result
     let mut fail_over = || {
         ensure!(job.is_ok(), "not tried");
         session.forbid_connections()?;
-        ensure!(state(0) == Some("protected"), "the guest has lost its backup");
+        ensure!(state(0) == Some("protected"), "the guest has lost its standby");
         pair.primary.kill();
-        wait("the backup has taken over", || {
+        wait("the standby has taken over", || {
             pair.backup.failure().map_or_else(|| Ok(state(1) == Some("unprotected")), |why| Err(anyhow!(why)))
         })?;
         session.finish(runs)
@@ -217,12 +217,12 @@ pub fn protected(service: &Service, files: &Files, log: &Path) -> anyhow::Result
     let mut said = session.end();
 
     let mut replay = || {
-        let grace = if disk.is_some() && failover.is_ok() { patience().as_secs() / 2 } else { 0 }.to_string();
+        let grace = if disk.is_some() && failover.is_ok() { timeout().as_secs() / 2 } else { 0 }.to_string();
         // This fails if the guest has ended by itself. The backup ends in both cases.
         let _stop = Process::lockstep("stop", Some(&site.host(0)), ["stop", "--grace", &grace, &controls.join(",")])?;
-        wait("the backup ends", || Ok(pair.backup.has_ended()))?;
+        wait("the standby ends", || Ok(pair.backup.has_ended()))?;
         let has_diverged = pair.backup.ends()?.code() == Some(3);
-        ensure!(!has_diverged, "the backup has diverged");
+        ensure!(!has_diverged, "the standby has diverged");
         let replay = Process::lockstep("replay", None, ["replay", "--json", "--root", &image, &log])?;
         wait("the replay ends", || Ok(replay.has_ended()))?;
         let output = replay.output()?;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use lockstep_hypervisor::control::request;
 use lockstep_os::task::Runtime;
-use lockstep_testbed::PATIENCE;
+use lockstep_testbed::TIMEOUT;
 use lockstep_testbed::pair::words;
 use lockstep_testbed::process::{Process, run};
 use lockstep_testbed::store::address;
@@ -85,7 +85,7 @@ fn without_room_for_a_snapshot_the_guest_is_slowed_and_says_so() {
     let (control, runtime) = (reader.control().unwrap(), Runtime::single_threaded().unwrap());
     let becomes = |lacks_room: bool| {
         eventually(&format!("the snapshots fail for lack of room: {lacks_room}"), || {
-            let status = runtime.block_on(request::status(&control, PATIENCE)).ok()?.snapshots?;
+            let status = runtime.block_on(request::status(&control, TIMEOUT)).ok()?.snapshots?;
             (status.lacks_room == lacks_room && status.failure.is_some() == lacks_room).then_some(())
         })
     };

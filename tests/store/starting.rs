@@ -25,5 +25,5 @@ fn a_stop_waits_for_the_guest_instead_of_being_refused_by_both_hosts() {
     stop.hears("that it waits", |line| line.contains("the guest of `vm` to start").then_some(())).unwrap();
     nodes.iter().for_each(|host| agents.signal_replicas(host, Signal::SIGCONT));
     stop.succeeds().unwrap();
-    agents.sees("it has ended", |view| view.vms["vm"].sides.is_empty().then_some(())).unwrap();
+    agents.sees("it has ended", |view| view.vms["vm"].replicas.is_empty().then_some(())).unwrap();
 }

@@ -14,7 +14,7 @@ use nix::sys::signal::Signal;
 use tempfile::TempDir;
 
 use crate::pair::{Pair, Setup};
-use crate::{PATIENCE, Random, eventually, scratch};
+use crate::{Random, TIMEOUT, eventually, scratch};
 
 /// The size of an image, bytes.
 pub const IMAGE: u64 = 16 << 20;
@@ -211,7 +211,7 @@ impl DiskPair {
     /// Notes that the backup has ended. Returns its image.
     #[track_caller]
     pub fn backup_is_gone(&mut self) -> PathBuf {
-        self.images[1 - self.live].take().expect("a backup")
+        self.images[1 - self.live].take().expect("a standby")
     }
 
     /// Waits until the backup has taken over. Returns the image of the host that was live.
@@ -269,8 +269,8 @@ impl DiskPair {
         moment(random, 300);
         self.kills_backup();
         let refusal = switch.succeeds().unwrap_err().to_string();
-        let had_begun = refusal.contains("the backup was lost before it had taken over");
-        assert!(had_begun || refusal.contains("there is no backup that could take over"), "{refusal}");
+        let had_begun = refusal.contains("the standby was lost before it had taken over");
+        assert!(had_begun || refusal.contains("there is no standby that could take over"), "{refusal}");
         had_begun
     }
 
@@ -292,7 +292,7 @@ impl DiskPair {
             if let Some(ended) = self.live().ended() {
                 panic!("the machine has ended: {ended:?}: {tail}");
             }
-            assert!(begun.elapsed() < PATIENCE, "the stress test does not get to {goal} operations: {tail}");
+            assert!(begun.elapsed() < TIMEOUT, "the stress test does not get to {goal} operations: {tail}");
             std::thread::sleep(Duration::from_millis(5));
         }
         self.is_sound();

@@ -49,7 +49,7 @@ use lockstep_testbed::site::Namespace;
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 
 /// The longest time that a test waits for an expected event.
-pub const PATIENCE: Duration = lockstep_testbed::PATIENCE;
+pub const TIMEOUT: Duration = lockstep_testbed::TIMEOUT;
 
 /// The program under test, as text for command lines.
 pub fn lockstep_path() -> &'static str {

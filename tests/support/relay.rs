@@ -91,7 +91,7 @@ impl Carrier for Shared {
         }
         let runtime = Runtime::single_threaded().map_err(std::io::Error::other)?;
         let primary = primary.to_string();
-        let connecting = lockstep_transport::connect(&primary, Service::Channel, crate::PATIENCE);
+        let connecting = lockstep_transport::connect(&primary, Service::Channel, crate::TIMEOUT);
         let mut primary = runtime.block_on(connecting).map_err(std::io::Error::other)?;
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let near = TcpStream::connect(listener.local_addr()?)?;

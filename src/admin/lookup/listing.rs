@@ -10,7 +10,7 @@ use lockstep_cluster::records::Replica;
 use lockstep_cluster::state::{View, Vm};
 use lockstep_health::json::{assessed_vm_json, set_specs};
 use lockstep_health::summary::Summary;
-use lockstep_health::{Assessment, Observation, assess, look_and_assess};
+use lockstep_health::{Assessment, Observation, assess, observe_and_assess};
 use lockstep_hypervisor::control::commands::PATIENCE;
 use lockstep_hypervisor::control::request;
 use lockstep_replication::phase::Phase;
@@ -60,7 +60,7 @@ impl Target {
 impl Listing {
     /// The VMs of an ensemble.
     pub async fn of_arbiter(arbiter: &ArbiterUri) -> anyhow::Result<Self> {
-        let (seen, health) = look_and_assess(arbiter).await?;
+        let (seen, health) = observe_and_assess(arbiter).await?;
         Ok(Listing { seen, health, runs: BTreeMap::new() })
     }
 
@@ -96,7 +96,7 @@ impl Listing {
     /// The names of its VMs. Unless `with_ended`, only of those that run or are to.
     pub fn names(&self, with_ended: bool) -> impl Iterator<Item = &str> {
         let is_due =
-            |vm: &Vm| !vm.sides.is_empty() || (vm.spec.is_some() && !vm.stays_down() && !vm.is_lost_for_good());
+            |vm: &Vm| !vm.replicas.is_empty() || (vm.spec.is_some() && !vm.stays_down() && !vm.is_lost_for_good());
         self.seen.view.vms.iter().filter(move |(_, vm)| with_ended || is_due(vm)).map(|(name, _)| name.as_str())
     }
 
@@ -137,5 +137,5 @@ fn vm_of(run: &Run) -> Vm {
     let (vm, control) = (run.record.name.clone(), reachable(&run.record.console));
     let role = lockstep_hypervisor::status::Role::Unprotected;
     let replica = Replica { vm, control, host: "this host".into(), role, state: Phase::Alone, ..Replica::default() };
-    Vm { sides: Vec::from_iter((run.state != State::Ended).then_some(replica)), ..Vm::default() }
+    Vm { replicas: Vec::from_iter((run.state != State::Ended).then_some(replica)), ..Vm::default() }
 }

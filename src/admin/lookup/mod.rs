@@ -78,7 +78,7 @@ pub struct NoSuchVm(String);
 pub struct NeedsArbiter(anyhow::Error);
 
 async fn has_vm(arbiter: &ArbiterUri, name: &str) -> anyhow::Result<bool> {
-    Ok(reader::look(arbiter).await?.vms.contains_key(name))
+    Ok(reader::read_current(arbiter).await?.vms.contains_key(name))
 }
 
 impl Scope {

@@ -40,9 +40,9 @@ use crate::shutdown::{Shutdown, end_all, end_node};
 
 /// How long the agent's processes are awaited after their signal.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time between two looks at the processes, and at a group of arbiters that is changing.
+/// Time between two polls at the processes, and at a group of arbiters that is changing.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Time between two looks at a cluster in which nothing changes.
+/// Time between two polls at a cluster in which nothing changes.
 const IDLE_PAUSE: Duration = Duration::from_secs(2);
 /// The longest pause of the upkeep, which has work only after a change of the roster. That ends the pause.
 const SETTLED_PAUSE: Duration = Duration::from_secs(10);
@@ -422,14 +422,14 @@ mod tests {
 
     #[test]
     fn the_upkeep_soon_finds_a_daemon_that_starts_late_and_then_rests() {
-        let looks = Vec::from_iter(quiet_pauses().scan(Duration::ZERO, |time, pause| {
+        let polls = Vec::from_iter(quiet_pauses().scan(Duration::ZERO, |time, pause| {
             *time += pause;
             Some(*time)
         }));
         for start in (100..10_000).step_by(100).map(Duration::from_millis) {
-            let found = looks.iter().find(|time| **time >= start).expect("a later look");
+            let found = polls.iter().find(|time| **time >= start).expect("a later look");
             assert!(*found <= 2 * start + PAUSE, "a daemon that starts after {start:?} is found after {found:?}");
         }
-        assert!(looks.len() <= 10, "{looks:?}");
+        assert!(polls.len() <= 10, "{polls:?}");
     }
 }

@@ -26,7 +26,7 @@ use super::{data, join_command, unit};
 /// The largest accepted difference between the clocks of two machines, in seconds.
 const CLOCK_DIFFERENCE_S: u64 = 300;
 /// How long the daemon of a removed host may take to notice that, and to end.
-const DAEMON_PATIENCE: Duration = Duration::from_secs(20);
+const DAEMON_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How a host appears in the cluster.
 #[derive(Clone, Debug, Default)]
@@ -141,7 +141,7 @@ fn check_clock(theirs_s: u64, ours_s: u64) -> anyhow::Result<()> {
 /// Makes and stores new keys. What a former membership has left must not mix with the new one.
 fn new_keys(kind: Kind) -> anyhow::Result<Keys> {
     if kind != Kind::Operator {
-        local::lock_daemon(DAEMON_PATIENCE)?.context("this host's daemon of an earlier cluster still runs: end it")?;
+        local::lock_daemon(DAEMON_TIMEOUT)?.context("this host's daemon of an earlier cluster still runs: end it")?;
         if Path::new(DATA).exists() {
             let aside = format!("{DATA}.before-{}", now_s());
             std::fs::rename(DATA, &aside).with_context(|| format!("cannot move {DATA} away"))?;

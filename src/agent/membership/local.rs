@@ -183,8 +183,8 @@ pub(crate) fn lock_keys() -> anyhow::Result<File> {
     lock().with_context(|| format!("cannot use {}", directory.display()))
 }
 
-/// The right to be this host's daemon. `None`: another process has had it for all of `patience`.
-pub(crate) fn lock_daemon(patience: Duration) -> anyhow::Result<Option<File>> {
+/// The right to be this host's daemon. `None`: another process has had it for all of `timeout`.
+pub(crate) fn lock_daemon(timeout: Duration) -> anyhow::Result<Option<File>> {
     let lock = || {
         Path::new(DAEMON_LOCK).parent().map_or(Ok(()), std::fs::create_dir_all)?;
         let file = File::create(DAEMON_LOCK)?;
@@ -192,7 +192,7 @@ pub(crate) fn lock_daemon(patience: Duration) -> anyhow::Result<Option<File>> {
         loop {
             match file.try_lock() {
                 Ok(()) => return Ok(Some(file)),
-                Err(TryLockError::WouldBlock) if began.elapsed() >= patience => return Ok(None),
+                Err(TryLockError::WouldBlock) if began.elapsed() >= timeout => return Ok(None),
                 Err(TryLockError::WouldBlock) => std::thread::sleep(Duration::from_millis(50)),
                 Err(TryLockError::Error(error)) => return Err(error),
             }

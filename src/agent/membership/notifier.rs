@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 use super::local::{NOTIFY_OPTIONS, notifications_path};
 
 const ARGUMENTS: [&str; 2] = ["cluster", "notifier"];
-/// The time between two looks at the process, and before a retry.
+/// The time between two polls at the process, and before a retry.
 const PAUSE: Duration = Duration::from_secs(2);
 
 /// Makes the daemon look for [`NOTIFY_OPTIONS`] again.

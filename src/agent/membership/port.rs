@@ -22,7 +22,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use lockstep_cluster::local_system::report::{DISK_PATIENCE, HostReport};
+use lockstep_cluster::local_system::report::{DISK_TIMEOUT, HostReport};
 use lockstep_transport::accept::Acceptor;
 use lockstep_transport::enrolment::{self, ID_LETTERS, Token};
 use lockstep_transport::roster::{self, Kind, Member, Roster};
@@ -397,7 +397,7 @@ pub(crate) async fn ask_for_report(Greeted { mut stream, version }: Greeted) -> 
         send(&mut stream, &Ok(Versioned::to(version, Request::Report))).await?;
         receive(&mut stream).await
     };
-    Some(timeout(DISK_PATIENCE + Duration::from_secs(1), asking).await.ok()?.unwrap_or_default())
+    Some(timeout(DISK_TIMEOUT + Duration::from_secs(1), asking).await.ok()?.unwrap_or_default())
 }
 
 /// Has the daemon at `address` carry out a task for the member with this ID.

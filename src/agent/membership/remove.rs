@@ -26,10 +26,10 @@ use super::port::{self, Answer};
 use super::record::{Arbiters, Record};
 use super::survey::Survey;
 
-/// Time between two looks at the cluster.
+/// Time between two polls at the cluster.
 const PAUSE: Duration = Duration::from_millis(250);
 /// How long the arbiters may be silent while their group changes, and how long the logs are waited for at the end.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the agents are asked to move a VM.
 const ATTEMPTS: u32 = 3;
 
@@ -118,7 +118,7 @@ impl Removal<'_> {
                 log.configuration.members().any(|member| log_node.is_some_and(|it| member.node.shares_disk(it)));
             ensure!(
                 !keeps_it || survey.has_quorums_without(log, node),
-                "the log of {vm} would have no quorum. Start or add hosts, or stop that VM and give its log up: \
+                "too few hosts could save the state of {vm}. Start or add hosts, or stop that VM and give its log up: \
                  lockstep history {vm} --delete"
             );
         }
@@ -147,11 +147,11 @@ impl Removal<'_> {
 
     /// Where a VM should go. `None`: it can do without the host as it is.
     fn wish(&self, view: &View, name: &str, vm: &Vm) -> anyhow::Result<Option<Wish>> {
-        let Some(runner) = vm.runner().filter(|_| vm.sides.iter().any(|replica| replica.host == self.name)) else {
+        let Some(runner) = vm.runner().filter(|_| vm.replicas.iter().any(|replica| replica.host == self.name)) else {
             return Ok(None);
         };
         let runs_there = runner.host == self.name;
-        let Some(spec) = vm.spec.as_ref().map(|spec| &spec.is).filter(|spec| spec.backups > 0) else {
+        let Some(spec) = vm.spec.as_ref().map(|spec| &spec.is).filter(|spec| spec.standbys > 0) else {
             ensure!(
                 !runs_there,
                 "{name} runs there, and cannot be moved: stop it, or `lockstep protect {name} --backups 1`"
@@ -162,15 +162,15 @@ impl Removal<'_> {
         others.hosts.remove(self.name);
         let times = Times::default();
         let beside = |other| Fitting { view: &others, times: &times }.choose(&Wanted { vm: name, spec, other }, None);
-        let primary = match vm.backups().find(|replica| replica.host != self.name) {
+        let primary = match vm.standbys().find(|replica| replica.host != self.name) {
             _ if !runs_there => runner.host.clone(),
-            Some(backup) => backup.host.clone(),
+            Some(standby) => standby.host.clone(),
             None => {
                 beside(None).map_err(|why| anyhow::anyhow!("no other host can run {name} ({why}): stop it first"))?
             }
         };
-        let backup = beside(Some(&primary)).ok();
-        Ok((runs_there || backup.is_some()).then(|| Wish { primary: primary.clone(), backup }))
+        let standby = beside(Some(&primary)).ok();
+        Ok((runs_there || standby.is_some()).then(|| Wish { primary: primary.clone(), standby }))
     }
 
     /// Says in the roster whether the host leaves. Its agent takes no VMs then, and its arbiter is replaced.
@@ -193,7 +193,7 @@ impl Removal<'_> {
         loop {
             let mut survey = Survey::take(&self.arbiters, &self.me.id).await?;
             match survey.error.take() {
-                Some(error) if answered.elapsed() > PATIENCE => return Err(error),
+                Some(error) if answered.elapsed() > TIMEOUT => return Err(error),
                 Some(_) => {}
                 None => {
                     answered = Instant::now();
@@ -226,7 +226,7 @@ impl Removal<'_> {
         for (name, vm) in &survey.view.vms {
             let wish = self.wish(&survey.view, name, vm)?;
             let Some((spec, placement)) = vm.spec.as_ref().zip(vm.placement.as_ref()) else { continue };
-            let is_there = vm.sides.iter().any(|replica| replica.host == self.name);
+            let is_there = vm.replicas.iter().any(|replica| replica.host == self.name);
             let is_busy = vm.condition() == Condition::Joining || placement.is.wish.is_some();
             let is_moving = is_busy && (is_there || self.attempts.contains_key(name));
             // It may be taking over there, or booting.
@@ -242,7 +242,7 @@ impl Removal<'_> {
             let wanted = Placement { wish, note: None, ..placement.is.clone() };
             let (instead_of, spec_version) = (Some(placement.version), spec.version);
             let placing = Placing { vm: name, instead_of, spec_version, placement: &wanted, added: BTreeMap::new() };
-            // The next look shows whether it was written.
+            // The next poll shows whether it was written.
             if let Ok(written) = Writer::new(self.arbiters.sessions.clone()).place(&placing).await {
                 *attempts += u32::from(written == lockstep_cluster::state::writer::Written::Done);
             }
@@ -311,7 +311,7 @@ impl Removal<'_> {
             let short = catalogue.logs.iter().filter(|(_, log)| !lost_nodes(catalogue, &log.configuration).is_empty());
             let (coming, lacking): (Vec<_>, Vec<_>) =
                 short.partition(|(_, log)| log.configuration.replicas.members().len() <= catalogue.nodes.len());
-            if coming.is_empty() || began.elapsed() > PATIENCE {
+            if coming.is_empty() || began.elapsed() > TIMEOUT {
                 coming.iter().for_each(|(vm, _)| note!("the log of {vm} is still being copied to another host"));
                 lacking.iter().for_each(|(vm, _)| note!("the log of {vm} lacks a copy until another host joins"));
                 return Ok(());

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use lockstep_cluster::local_system::shutdown::has_systemd;
 use lockstep_cluster::local_system::supervisor::installed_program;
-use lockstep_cluster::state::reader::look_through;
+use lockstep_cluster::state::reader::read_current_over;
 use lockstep_hypervisor::output::{print, wait};
 use lockstep_hypervisor::process::runtime;
 use lockstep_operations::volumes::state_of;
@@ -23,8 +23,8 @@ use super::unit::NAME as UNIT;
 use super::{clones, copies, data, join_command, port, seats, unit};
 
 /// How long a command waits for a daemon that is another process.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Time between two looks at the host's processes.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Time between two polls at the host's processes.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long the token of `init` is valid.
 const TOKEN_TIME: Duration = Duration::from_secs(3600);
@@ -137,7 +137,7 @@ pub(crate) fn wait_for_daemon(me: &Membership, then: Then) -> anyhow::Result<()>
     let (arbiters, (wait, waits_for)) = (Arbiters::open()?, watch::channel(None));
     runtime()?.block_on(async {
         task::spawn(wait::print_waits(waits_for));
-        timeout(PATIENCE, report(&arbiters, me, then, &wait)).await.with_context(|| {
+        timeout(TIMEOUT, report(&arbiters, me, then, &wait)).await.with_context(|| {
             let what = wait.borrow().clone().unwrap_or_default();
             format!("{} is a member, but still waits for {what}. See its messages: journalctl -u {UNIT}", me.name)
         })?
@@ -199,7 +199,7 @@ async fn missing(arbiters: &Arbiters, me: &Membership) -> anyhow::Result<Option<
     let roster = arbiters.read().await?.roster;
     let (_, member) = roster.with_id(&me.id).context("this host was removed")?;
     if let Some(address) = member.address.filter(|_| member.kind == Kind::Host) {
-        let view = look_through(&arbiters.sessions).await?;
+        let view = read_current_over(&arbiters.sessions).await?;
         if view.hosts.get(&me.name).is_none_or(|host| host.record.is_none()) {
             return Ok(Some("its agent".into()));
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use lockstep_cluster::state::View;
 use lockstep_cluster::state::log_copies::NewCopies;
-use lockstep_cluster::state::reader::look_through;
+use lockstep_cluster::state::reader::read_current_over;
 use lockstep_store::catalogue::{Catalogue, LogRecord};
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::wire::DiskHealth;
@@ -37,7 +37,7 @@ impl Survey {
         let records = async {
             arbiters.read_patiently().await?;
             let catalogue = arbiters.catalogue().await?.newest().catalogue.clone();
-            anyhow::Ok((look_through(&arbiters.sessions).await?, catalogue))
+            anyhow::Ok((read_current_over(&arbiters.sessions).await?, catalogue))
         };
         let ((view, catalogue), error) = match records.await {
             Ok(records) => (records, None),

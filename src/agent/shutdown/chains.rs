@@ -74,7 +74,7 @@ fn goes_on(view: &View, catalogue: &Catalogue, volume: &VolumeRecord, staying: &
     let host_stays = |host: &str| view.agents().any(|agent| agent.name == host && Stage::of(agent).is_none());
     // A VM that was started by hand may run anywhere.
     let managed = view.vms.get(name).filter(|vm| vm.spec.is_some());
-    let has_host = managed.is_none_or(|vm| vm.sides.iter().any(|replica| host_stays(&replica.host)));
+    let has_host = managed.is_none_or(|vm| vm.replicas.iter().any(|replica| host_stays(&replica.host)));
     let keeps = |member| staying.iter().any(|node| catalogue.nodes[node].log_node.shares_disk(member)).then_some(0);
     // The catalogue may still have the log of an earlier boot.
     let has_log = managed.and_then(|vm| vm.spec.as_ref()).is_none_or(|spec| spec.is.log.is_some());
@@ -110,11 +110,11 @@ mod tests {
             }
             view.hosts.insert(name, HostView { record: Some(agent), ..HostView::default() });
         }
-        let sides = vec![Replica { host: "3".into(), ..Replica::default() }];
+        let replicas = vec![Replica { host: "3".into(), ..Replica::default() }];
         let log = has_log
             .then(|| MachineLog { quorum: "2/3".parse().unwrap(), release_on: lockstep_replication::ReleaseOn::Both });
         let spec = Some(Versioned { is: VmSpec { log, ..VmSpec::default() }, version: 0 });
-        view.vms.insert("db".into(), Vm { sides, spec, ..Vm::default() });
+        view.vms.insert("db".into(), Vm { replicas, spec, ..Vm::default() });
         let replicas = Replicas::new(members, 2).unwrap();
         catalogue.begin_log("db", Configuration { epoch: 1, generation: 1, replicas, next: None });
         catalogue.create("data", 1 << 20, &[1, 2, 3]).unwrap();

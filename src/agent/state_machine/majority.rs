@@ -18,7 +18,7 @@ use crate::reconciler::{Action, What};
 /// A host's arbiter ends within this time after its agent.
 const ARBITER_LINGER_NS: u64 = 5 * SECOND_NS;
 /// How long a silent voter is awaited. It may be rebooting, and the end of a VM cannot be taken back.
-pub(super) const VOTER_PATIENCE_NS: u64 = 30 * SECOND_NS;
+pub(super) const VOTER_TIMEOUT_NS: u64 = 30 * SECOND_NS;
 
 /// Whether a VM has to end. One with a log stalls instead, and loses nothing at a shutdown.
 pub(super) fn is_affected(vm: &Vm) -> bool {
@@ -43,7 +43,7 @@ pub(super) struct Census {
     voters: BTreeMap<String, Voter>,
     /// When the first probe was sent.
     probing_since_ns: Option<u64>,
-    patience_ns: u64,
+    timeout_ns: u64,
 }
 
 /// What is known of a machine with a vote.
@@ -58,13 +58,13 @@ enum Voter {
 }
 
 impl Census {
-    pub fn new(me: &str, departure: Departure, patience_ns: u64) -> Self {
+    pub fn new(me: &str, departure: Departure, timeout_ns: u64) -> Self {
         let voters = match departure {
             Departure::Harmless => Vec::new(),
             Departure::PowerOff { voters } => voters,
         };
         let known = |name: String| (name.clone(), if name == me { Voter::Leaves } else { Voter::Unknown });
-        Census { me: me.into(), voters: voters.into_iter().map(known).collect(), probing_since_ns: None, patience_ns }
+        Census { me: me.into(), voters: voters.into_iter().map(known).collect(), probing_since_ns: None, timeout_ns }
     }
 
     /// Notes the hosts that shut down. Their records go before their arbiters do.
@@ -98,7 +98,7 @@ impl Census {
         }
         let may_hold = !is_lost(&Vec::from_iter(self.voters.values().map(|voter| *voter != Voter::Leaves)));
         let since_ns = *self.probing_since_ns.get_or_insert(now_ns);
-        let is_patient = now_ns.saturating_sub(since_ns) < self.patience_ns;
+        let is_patient = now_ns.saturating_sub(since_ns) < self.timeout_ns;
         for (name, voter) in self.voters.iter_mut().filter(|_| may_hold) {
             if !stays(name, *voter) && (*voter == Voter::Unknown || *voter == Voter::Silent && is_patient) {
                 if *voter == Voter::Unknown {
@@ -128,7 +128,7 @@ pub(super) struct Minority {
 }
 
 impl Minority {
-    /// Ends the affected guests on the host `me`, and amends its `actions`: their backups leave, and none starts.
+    /// Ends the affected guests on the host `me`, and amends its `actions`: their standbys leave, and none starts.
     pub fn follow(&mut self, now_ns: u64, view: &View, me: &str, actions: &mut Vec<Action>) -> Vec<Effect> {
         let (is_announced, mut effects) = (is_announced(view), Vec::new());
         self.holds_until_ns.take_if(|until_ns| *until_ns <= now_ns);
@@ -143,8 +143,8 @@ impl Minority {
         actions.retain(|it| !(matches!(it.what, What::Start { .. }) && is_affected(&view.vms[&it.vm])));
         for (name, vm) in view.vms.iter().filter(|(_, vm)| is_announced && is_affected(vm)) {
             let Some((runner, placement)) = vm.runner().zip(vm.placement.as_ref()) else { continue };
-            if let Some(backup) = vm.backups().find(|backup| backup.host == me) {
-                let what = What::Leave { control: backup.control.clone() };
+            if let Some(standby) = vm.standbys().find(|standby| standby.host == me) {
+                let what = What::Leave { control: standby.control.clone() };
                 actions.push(Action { vm: name.clone(), version: placement.version, what });
             } else if runner.host == me
                 && runner.role == Role::Unprotected
@@ -183,7 +183,7 @@ mod tests {
         let agent = Host { name: "a".into(), ..Host::default() };
         view.hosts.entry("a".into()).or_default().record = Some(agent);
         let voters = ["a", "b", "witness"].map(Into::into).into();
-        let mut census = Census::new("b", Departure::PowerOff { voters }, VOTER_PATIENCE_NS);
+        let mut census = Census::new("b", Departure::PowerOff { voters }, VOTER_TIMEOUT_NS);
         (0..100).find_map(|second| {
             let verdict = census.count(&view, &mut Vec::new(), second * SECOND_NS);
             census.probed("witness", second >= back_at_s);
@@ -206,8 +206,8 @@ mod tests {
                 version: 0,
             });
             let replica = |host: &str, role| Replica { host: host.into(), role, generation: 1, ..Replica::default() };
-            let sides = vec![replica("b", Role::Primary), replica("c", Role::Backup)];
-            view.vms.insert(name.into(), Vm { spec, sides, placement: Some(Versioned::default()), ..Vm::default() });
+            let replicas = vec![replica("b", Role::Primary), replica("c", Role::Backup)];
+            view.vms.insert(name.into(), Vm { spec, replicas, placement: Some(Versioned::default()), ..Vm::default() });
         }
         let (mut announced, mut minority, began) = (view.clone(), Minority::default(), 0);
         let leaver = announced.hosts.entry("b".into()).or_default().record.insert(Host::default());

@@ -22,7 +22,7 @@ use crate::reconciler::{Here, Origin};
 /// What happens to an agent.
 pub enum Input {
     /// Something has changed, or some time has passed.
-    Look(Look),
+    Sample(Sample),
     /// The reply to the last effect.
     Reply(Reply),
     /// The outcome of [`Effect::Ask`]: the text with which the replica has accepted, or why it has not.
@@ -36,7 +36,7 @@ pub enum Input {
 }
 
 /// The state of the world.
-pub struct Look {
+pub struct Sample {
     /// The cluster, without the records of this host's processes that have ended; or why it cannot be read.
     pub cluster: Result<Seen, String>,
     /// Whether the host's uplink works. `None`: nobody checks.
@@ -127,7 +127,7 @@ pub enum Effect {
     Fail { slot: Slot, reason: String },
     /// Find out whether a primary would understand [`Effect::StartAlone`].
     CheckListens(Process),
-    /// Tell a primary to start its guest without a backup.
+    /// Tell a primary to start its guest without a standby.
     StartAlone(Process),
     /// Find out in the background whether the arbiter of a machine accepts a connection.
     Probe { voter: String },
@@ -157,7 +157,7 @@ pub enum Demand {
 
 impl Demand {
     /// The time limit for its answer.
-    pub fn patience(self) -> Duration {
+    pub fn timeout(self) -> Duration {
         match self {
             Demand::Leave => PATIENCE,
             Demand::Switch => SWITCH_PATIENCE,
@@ -181,7 +181,7 @@ pub struct Start {
     pub slot: Slot,
     pub origin: Origin,
     pub spec: VmSpec,
-    /// Whether a guest that boots does not wait for a backup.
+    /// Whether a guest that boots does not wait for a standby.
     pub is_alone: bool,
     /// Whether the host that has run the VM last executes guests in another way. `None`: the agent has not seen it.
     pub follows_other_cpu: Option<bool>,

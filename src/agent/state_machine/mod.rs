@@ -13,7 +13,7 @@
 //! | `requests` | spaces the requests to replicas |
 //! | `majority` | ends some VMs before the arbiters' majority powers off |
 //! | `shutdown` | moves or ends the VMs of a host that shuts down |
-//! | `round` | the work after each look: writes placements, starts and ends replicas |
+//! | `round` | the work after each poll: writes placements, starts and ends replicas |
 //! | `start_queue` | bounds how many replicas start at once |
 #![deny(clippy::disallowed_methods, reason = "the time is a parameter")]
 
@@ -37,8 +37,8 @@ use lockstep_cluster::state::watcher::Seen;
 
 use self::clock::Clock;
 pub use self::host_state::{Health, Stage};
-use self::majority::{Census, Minority, VOTER_PATIENCE_NS};
-pub use self::messages::{Demand, Departure, Effect, Input, Look, Reply, Request, Root, Slot, Start, Survey};
+use self::majority::{Census, Minority, VOTER_TIMEOUT_NS};
+pub use self::messages::{Demand, Departure, Effect, Input, Reply, Request, Root, Sample, Slot, Start, Survey};
 use self::requests::Requests;
 use self::round::Round;
 use self::shutdown::Shutdown;
@@ -54,7 +54,7 @@ const PAUSED_NS: u64 = SECOND_NS;
 const SUSPENDED_NS: u64 = 5 * SECOND_NS;
 
 /// How long to wait for the record of this host's previous agent to disappear, before giving up.
-const PREDECESSOR_PATIENCE_NS: u64 = 25 * SECOND_NS;
+const PREDECESSOR_TIMEOUT_NS: u64 = 25 * SECOND_NS;
 
 /// The agent of one host.
 pub struct Agent {
@@ -64,9 +64,9 @@ pub struct Agent {
     standing: Standing,
     clock: Clock,
     times: Times,
-    /// When the last input came, and the last look.
+    /// When the last input came, and the last poll.
     input_at_ns: Option<u64>,
-    looked_at_ns: u64,
+    polled_at_ns: u64,
     /// When the last round has decided on the starts of this host.
     reconciled_at_ns: u64,
     /// When the agent has last asked for a full read.
@@ -80,7 +80,7 @@ pub struct Agent {
     written: BTreeMap<String, (i32, u64)>,
     requests: Requests,
     starts: StartQueue,
-    /// The IDs of the processes that were told not to wait for a backup, by VM.
+    /// The IDs of the processes that were told not to wait for a standby, by VM.
     started_alone: BTreeMap<String, u32>,
     minority: Minority,
     shutdown: Option<Shutdown>,
@@ -94,8 +94,8 @@ pub struct Agent {
 pub enum Bug {
     /// The correct agent.
     None,
-    /// A backup takes and keeps the memory that a VM needs to run.
-    BackupsComeFirst,
+    /// A standby takes and keeps the memory that a VM needs to run.
+    StandbysComeFirst,
     /// A voter that misses one probe counts as gone.
     OneProbe,
     /// The time of a round counts as a pause, and a pause resets all timers.
@@ -139,7 +139,7 @@ impl Agent {
             clock: Clock::default(),
             times: Times::default(),
             input_at_ns: None,
-            looked_at_ns: 0,
+            polled_at_ns: 0,
             reconciled_at_ns: 0,
             renewed_at_ns: 0,
             fresh_from_ns: None,
@@ -163,7 +163,7 @@ impl Agent {
     pub fn step(&mut self, input: Input, now_ns: u64) -> Vec<Effect> {
         self.notice_pause(matches!(input, Input::Reply(_)), now_ns);
         match input {
-            Input::Look(look) => self.look(look, now_ns),
+            Input::Sample(poll) => self.poll(poll, now_ns),
             Input::Reply(reply) => self.resume(reply, now_ns),
             Input::Answered { request, answer } => {
                 if let (Some(_), Ok(text)) = (&self.shutdown, answer) {
@@ -174,8 +174,8 @@ impl Agent {
             Input::ShutDown(departure) => {
                 self.note("this host shuts down: its VMs move or end first".into());
                 self.round = Round::default();
-                let patience_ns = if self.bug == Bug::OneProbe { 0 } else { VOTER_PATIENCE_NS };
-                let census = Census::new(&self.record.name, departure, patience_ns);
+                let timeout_ns = if self.bug == Bug::OneProbe { 0 } else { VOTER_TIMEOUT_NS };
+                let census = Census::new(&self.record.name, departure, timeout_ns);
                 self.shutdown = Some(Shutdown::begin(&self.record.name, census, &self.view, now_ns));
                 self.publish();
             }
@@ -215,10 +215,10 @@ impl Agent {
         }
     }
 
-    fn look(&mut self, look: Look, now_ns: u64) {
+    fn poll(&mut self, poll: Sample, now_ns: u64) {
         self.round = Round::default();
-        let since_look_ns = now_ns.saturating_sub(std::mem::replace(&mut self.looked_at_ns, now_ns));
-        if self.bug == Bug::SlowRoundResetsTimers && since_look_ns > PAUSED_NS {
+        let since_poll_ns = now_ns.saturating_sub(std::mem::replace(&mut self.polled_at_ns, now_ns));
+        if self.bug == Bug::SlowRoundResetsTimers && since_poll_ns > PAUSED_NS {
             self.times = Times::default();
         }
         // The others must not wait for an agent that cannot work on its queue.
@@ -226,15 +226,15 @@ impl Agent {
             self.record.starting.clear();
         }
         if let Some(shutdown) = &mut self.shutdown {
-            self.effects.extend(shutdown.follow(&look, &self.view, &mut self.requests, now_ns));
+            self.effects.extend(shutdown.follow(&poll, &self.view, &mut self.requests, now_ns));
         }
-        self.record.uplink = look.uplink;
+        self.record.uplink = poll.uplink;
         self.publish();
         let Standing::Member(member) = &mut self.standing else {
-            return look.cluster.iter().for_each(|seen| self.arrive(&seen.view, now_ns));
+            return poll.cluster.iter().for_each(|seen| self.arrive(&seen.view, now_ns));
         };
-        let had_contact = std::mem::replace(&mut member.has_contact, look.cluster.is_ok());
-        match look.cluster {
+        let had_contact = std::mem::replace(&mut member.has_contact, poll.cluster.is_ok());
+        match poll.cluster {
             Err(error) => {
                 self.clock.interrupt(now_ns);
                 if had_contact {
@@ -272,7 +272,7 @@ impl Agent {
                 self.note(format!("another agent of {} is registered; waiting for it to end", self.record.name));
             }
             (Some(rival), Some(since_ns)) => {
-                if now_ns.saturating_sub(since_ns) > PREDECESSOR_PATIENCE_NS {
+                if now_ns.saturating_sub(since_ns) > PREDECESSOR_TIMEOUT_NS {
                     self.effects.push(Effect::GiveUp { rival: rival.process.pid });
                 }
             }

@@ -18,7 +18,7 @@ impl Requests {
     }
 
     pub fn send(&mut self, request: Request, now_ns: u64) -> Effect {
-        self.0.insert(request.clone(), now_ns + request.demand.patience().as_nanos() as u64);
+        self.0.insert(request.clone(), now_ns + request.demand.timeout().as_nanos() as u64);
         Effect::Ask(request)
     }
 

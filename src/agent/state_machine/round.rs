@@ -39,13 +39,13 @@ enum Task {
     Admit { version: i32, start: Box<Start> },
     FindRoot { version: i32, start: Box<Start> },
     CheckListens { vm: String, version: i32, primary: Process },
-    Confirm { vm: String, version: i32, deed: Deed },
+    Confirm { vm: String, version: i32, guarded: GuardedAction },
     Start(Box<Start>),
     ListStarts,
 }
 
 /// What needs a confirmed placement.
-enum Deed {
+enum GuardedAction {
     Ask(Request),
     Kill(Process),
     Start(Box<Start>),
@@ -54,7 +54,7 @@ enum Deed {
 
 impl Task {
     fn ask(vm: String, version: i32, control: String, demand: Demand) -> Self {
-        Task::Confirm { vm: vm.clone(), version, deed: Deed::Ask(Request { vm, control, demand }) }
+        Task::Confirm { vm: vm.clone(), version, guarded: GuardedAction::Ask(Request { vm, control, demand }) }
     }
 }
 
@@ -99,7 +99,8 @@ impl Agent {
             Task::ListStarts => self.list_starts(now_ns),
             Task::FindRoot { start, .. } => return Some(Effect::FindRoot(start.clone())),
             Task::CheckListens { primary, .. } => return Some(Effect::CheckListens(primary.clone())),
-            Task::Confirm { deed: Deed::Ask(request), .. } if self.requests.recent(now_ns).any(|it| it == request) => {}
+            Task::Confirm { guarded: GuardedAction::Ask(request), .. }
+                if self.requests.recent(now_ns).any(|it| it == request) => {}
             Task::Confirm { vm, version, .. } => return Some(Effect::Confirm { vm: vm.clone(), version: *version }),
             Task::Start(start) => return Some(Effect::Start(start.clone())),
         }
@@ -119,16 +120,17 @@ impl Agent {
             (Task::Prepare, Reply::Committed(false)) => self.round.tasks.clear(),
             // The agent must read what others have written before it decides again. Its own replicas need not wait for that.
             (
-                Task::Place(_) | Task::Confirm { deed: Deed::Ask(Request { demand: Demand::Switch, .. }), .. },
+                Task::Place(_)
+                | Task::Confirm { guarded: GuardedAction::Ask(Request { demand: Demand::Switch, .. }), .. },
                 Reply::Committed(false),
             ) => self.round.tasks.retain(|task| matches!(task, Task::Reconcile)),
-            (Task::Confirm { vm, deed, .. }, Reply::Committed(true)) => self.confirmed(vm, deed, now_ns),
+            (Task::Confirm { vm, guarded, .. }, Reply::Committed(true)) => self.confirmed(vm, guarded, now_ns),
             (Task::FindRoot { version, mut start }, Reply::Root(Root::Ready(root))) => {
                 if let Some(root) = root {
                     start.spec.guest.get_or_insert_default().root = Some(root.display().to_string());
                 }
                 let vm = start.slot.vm.clone();
-                self.round.tasks.push_front(Task::Confirm { vm, version, deed: Deed::Start(start) });
+                self.round.tasks.push_front(Task::Confirm { vm, version, guarded: GuardedAction::Start(start) });
             }
             (Task::FindRoot { start, .. }, Reply::Root(Root::Missing(reason)))
             | (Task::Start(start), Reply::Started(Err(reason))) => self.fail(start.slot, reason),
@@ -140,7 +142,7 @@ impl Agent {
                 }
             }
             (Task::CheckListens { vm, version, primary }, Reply::Listens(true)) => {
-                self.round.tasks.push_front(Task::Confirm { vm, version, deed: Deed::StartAlone(primary) });
+                self.round.tasks.push_front(Task::Confirm { vm, version, guarded: GuardedAction::StartAlone(primary) });
             }
             // The next round tries again.
             (Task::Confirm { .. }, Reply::Committed(false))
@@ -182,7 +184,7 @@ impl Agent {
     fn observe(&mut self, now_ns: u64) {
         let starved_ns = self.clock.tick(now_ns, self.round.load);
         self.times.discount(starved_ns, &self.view);
-        self.times.look(self.clock.observed_ns(), &self.view);
+        self.times.poll(self.clock.observed_ns(), &self.view);
         let mut consoles = BTreeMap::new();
         for (name, runner) in self.view.vms.iter().filter_map(|(name, vm)| Some((name, vm.runner()?))) {
             if runner.host == self.record.name && self.times.begins_to_ask(name, runner) {
@@ -195,7 +197,7 @@ impl Agent {
 
     fn decide(&mut self) {
         self.round.reservations = self.view.reservations.clone();
-        let acts = decide_with(&self.view, &self.record.name, &self.times, self.bug != Bug::BackupsComeFirst);
+        let acts = decide_with(&self.view, &self.record.name, &self.times, self.bug != Bug::StandbysComeFirst);
         let tasks = acts.into_iter().map(|act| match act {
             Act::Place(place) => Task::Place(place),
             Act::Switch { vm, control, version } => Task::ask(vm, version, control, Demand::Switch),
@@ -225,7 +227,7 @@ impl Agent {
         let (mut actions, leaving) = reconcile(&view, &me, &self.round.here, &self.times);
         let mut orphans = Vec::from_iter(orphans(&view, &me, &self.round.here).cloned());
         orphans.retain(|_| self.bug != Bug::OrphansStay);
-        self.times.look_at_leaving(leaving.into_iter().chain(orphans.iter().map(|it| (it.vm.clone(), it.process.pid))));
+        self.times.observe_leaving(leaving.into_iter().chain(orphans.iter().map(|it| (it.vm.clone(), it.process.pid))));
         // They have no placement to confirm. The delay outlasts a view that has only half of a change.
         let overdue = orphans.into_iter().filter(|orphan| self.times.is_overdue(&orphan.vm, orphan.process.pid));
         self.effects.extend(overdue.map(|orphan| Effect::Kill { vm: orphan.vm, process: orphan.process }));
@@ -271,9 +273,9 @@ impl Agent {
         match what {
             What::Leave { control } => return Some(Task::ask(vm, version, control, Demand::Leave)),
             What::Kill { pid } => {
-                let mut replicas = self.view.vms[&vm].sides.iter();
+                let mut replicas = self.view.vms[&vm].replicas.iter();
                 let replica = replicas.find(|it| it.host == self.record.name && it.process.pid == pid)?;
-                return Some(Task::Confirm { vm, version, deed: Deed::Kill(replica.process.clone()) });
+                return Some(Task::Confirm { vm, version, guarded: GuardedAction::Kill(replica.process.clone()) });
             }
             What::Decline { number, boot, reason } => self.fail(Slot { vm, number, boot }, reason.to_string()),
             // It is declined when the view has the new capacity.
@@ -292,9 +294,9 @@ impl Agent {
         None
     }
 
-    fn confirmed(&mut self, vm: String, deed: Deed, now_ns: u64) {
-        match deed {
-            Deed::Ask(request) => {
+    fn confirmed(&mut self, vm: String, guarded: GuardedAction, now_ns: u64) {
+        match guarded {
+            GuardedAction::Ask(request) => {
                 let verb = match request.demand {
                     Demand::Leave => "leave",
                     Demand::Switch => "switch",
@@ -302,19 +304,19 @@ impl Agent {
                 self.note(format!("`{vm}`: asking the process at {} to {verb}", request.control));
                 self.effects.push(self.requests.send(request, now_ns));
             }
-            Deed::Kill(process) => self.effects.push(Effect::Kill { vm, process }),
-            Deed::Start(start) => {
+            GuardedAction::Kill(process) => self.effects.push(Effect::Kill { vm, process }),
+            GuardedAction::Start(start) => {
                 let what = match &start.origin {
                     Origin::Boot { .. } => "the primary that boots it".into(),
-                    Origin::Primary { channel } => format!("a backup of the primary at {channel}"),
+                    Origin::Primary { channel } => format!("a standby of the primary at {channel}"),
                     Origin::Log { .. } => "the replica that restores it from its log".into(),
                 };
                 self.note(format!("`{vm}` (placement {}): starting {what}", start.slot.number));
                 self.round.tasks.push_front(Task::Start(start));
             }
-            Deed::StartAlone(primary) => {
+            GuardedAction::StartAlone(primary) => {
                 let number = self.view.vms[&vm].placement.as_ref().map_or(0, |placement| placement.is.number);
-                self.note(format!("`{vm}` (placement {number}): its guest does not wait for a backup"));
+                self.note(format!("`{vm}` (placement {number}): its guest does not wait for a standby"));
                 self.started_alone.insert(vm, primary.pid);
                 self.effects.push(Effect::StartAlone(primary));
             }
@@ -336,6 +338,6 @@ fn describe(placement: &Placement) -> String {
     if let (Some(_), Some(primary)) = (placement.restore, &placement.primary) {
         return format!("all its hosts are lost, and {primary} restores it from its log");
     }
-    let coming = if placement.protected || placement.backup.is_none() { "" } else { " after its state was copied" };
-    format!("{} runs it, {} protects it{coming}", on(&placement.primary), on(&placement.backup))
+    let coming = if placement.protected || placement.standby.is_none() { "" } else { " after its state was copied" };
+    format!("{} runs it, {} protects it{coming}", on(&placement.primary), on(&placement.standby))
 }

@@ -13,7 +13,7 @@ use lockstep_hypervisor::status::Role;
 use super::SECOND_NS;
 use super::host_state::{Leaving, Stage};
 use super::majority::{self, Census};
-use super::messages::{Demand, Effect, Look, Request};
+use super::messages::{Demand, Effect, Request, Sample};
 use super::requests::Requests;
 use crate::replica_signals::MAX_GRACE;
 
@@ -27,7 +27,7 @@ pub(crate) const STORAGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a guest may take to end.
 const END_NS: u64 = (MAX_GRACE.as_secs() + STORAGE_TIMEOUT.as_secs()) * SECOND_NS;
 /// How long the agents may take to allow the next boot of a VM that has ended.
-const VERDICT_NS: u64 = 10 * SECOND_NS;
+const END_RECORD_NS: u64 = 10 * SECOND_NS;
 
 /// The shutdown of this host.
 pub(super) struct Shutdown {
@@ -54,7 +54,7 @@ enum Phase {
     /// Waits until the VMs that end with the majority have done so, on all hosts.
     AwaitingEnds,
     /// Waits until those with a restart policy are allowed to boot, so that they need not wait for their last hosts.
-    AwaitingVerdicts,
+    AwaitingEndRecords,
     /// The rest is [`Stage::Storage`].
     Over,
 }
@@ -111,11 +111,11 @@ impl Shutdown {
     }
 
     /// Goes on as far as possible. `last`: the view from before the arbiters may have fallen silent.
-    pub fn follow(&mut self, look: &Look, last: &View, requests: &mut Requests, now_ns: u64) -> Vec<Effect> {
-        let is_silent = look.cluster.is_err() && self.phase != Phase::Gathering;
+    pub fn follow(&mut self, poll: &Sample, last: &View, requests: &mut Requests, now_ns: u64) -> Vec<Effect> {
+        let is_silent = poll.cluster.is_err() && self.phase != Phase::Gathering;
         self.silent_since_ns = is_silent.then(|| self.silent_since_ns.unwrap_or(now_ns));
         let silent_for = Duration::from_nanos(now_ns.saturating_sub(self.silent_since_ns.unwrap_or(now_ns)));
-        let sight = match &look.cluster {
+        let sight = match &poll.cluster {
             Ok(seen) => Sight::View(&seen.view),
             Err(_) if silent_for < ELECTION => Sight::Awaited,
             Err(_) => Sight::NoMajority,
@@ -153,12 +153,12 @@ impl Shutdown {
                     effects.push(Effect::EndReplicas);
                     Phase::Ending
                 }
-                Phase::Ending if look.runs_replicas && spent_ns < END_NS => break,
+                Phase::Ending if poll.runs_replicas && spent_ns < END_NS => break,
                 Phase::Ending => Phase::AwaitingEnds,
                 Phase::AwaitingEnds if self.ends_majority && awaits(END_NS, is_somewhere) => break,
-                Phase::AwaitingEnds => Phase::AwaitingVerdicts,
-                Phase::AwaitingVerdicts if self.ends_majority && awaits(VERDICT_NS, lacks_verdict) => break,
-                Phase::AwaitingVerdicts => {
+                Phase::AwaitingEnds => Phase::AwaitingEndRecords,
+                Phase::AwaitingEndRecords if self.ends_majority && awaits(END_RECORD_NS, lacks_recorded_end) => break,
+                Phase::AwaitingEndRecords => {
                     effects.push(Effect::LeaveChains { silent_for });
                     Phase::Over
                 }
@@ -170,7 +170,7 @@ impl Shutdown {
     }
 
     fn own<'a>(&self, vm: &'a Vm) -> Option<&'a Replica> {
-        vm.sides.iter().find(|replica| replica.host == self.me)
+        vm.replicas.iter().find(|replica| replica.host == self.me)
     }
 
     fn plan_moves(&mut self, view: &View) {
@@ -223,18 +223,18 @@ impl Shutdown {
         let stays = |host: &String| may_move && view.agent(host).and_then(Stage::of).is_none();
         let Some(runner) = vm.runner() else {
             // A replica may be asking the arbiters. A guest that has not started has nothing to save.
-            let has_started = vm.sides.iter().any(|it| it.generation > 0 && it.peer.is_some());
+            let has_started = vm.replicas.iter().any(|it| it.generation > 0 && it.peer.is_some());
             return if has_started { Step::Wait } else { Step::Done };
         };
         if runner.host != me {
             return match own {
-                Some(backup) => Step::Ask(backup, Demand::Leave),
+                Some(standby) => Step::Ask(standby, Demand::Leave),
                 None if runner.role == Role::Primary && runner.peer.as_deref() == Some(me) => Step::Wait,
                 None => Step::Done,
             };
         }
         if runner.role == Role::Primary {
-            // Otherwise that backup is about to leave.
+            // Otherwise that standby is about to leave.
             return if runner.peer.as_ref().is_some_and(stays) {
                 Step::Ask(runner, Demand::Switch)
             } else {
@@ -244,13 +244,13 @@ impl Shutdown {
         let fits =
             |spec| Fitting { view, times: &Times::default() }.choose(&Wanted { vm: name, spec, other: Some(me) }, None);
         match &vm.spec {
-            Some(spec) if may_move && spec.is.backups > 0 && fits(&spec.is).is_ok() => Step::Wait,
+            Some(spec) if may_move && spec.is.standbys > 0 && fits(&spec.is).is_ok() => Step::Wait,
             _ => Step::Done,
         }
     }
 }
 
 /// Whether the agents have yet to allow the next boot of a VM with a restart policy.
-fn lacks_verdict(vm: &Vm) -> bool {
+fn lacks_recorded_end(vm: &Vm) -> bool {
     vm.spec.as_ref().is_some_and(|spec| spec.is.restarts()) && !vm.has_ended() && !vm.is_to_boot()
 }

@@ -4,8 +4,8 @@
 //! | start | waits for | ends when |
 //! | --- | --- | --- |
 //! | a boot or a restore | a slot that no other one of these has | the guest runs |
-//! | the first backup of a guest that boots | nothing, because its primary has a slot and waits for it | it follows |
-//! | a transfer to a new backup | a slot on both hosts that no start has or waits for | it follows |
+//! | the first standby of a guest that boots | nothing, because its primary has a slot and waits for it | it follows |
+//! | a transfer to a new standby | a slot on both hosts that no start has or waits for | it follows |
 //!
 //! The host's record [lists](Host::starting) the starts that wait or are under way, and their timeouts do not run
 //! meanwhile. After [`SLOT_NS`], a start goes on without its slot and unlisted, so a stuck one is given up.
@@ -27,7 +27,7 @@ pub(super) const SLOT_NS: u64 = 10 * SECOND_NS;
 /// The kinds of starts, the most urgent first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
-    FirstBackup,
+    FirstStandby,
     /// A boot or a restore.
     Primary,
     Transfer {
@@ -39,7 +39,7 @@ impl Kind {
     pub fn of(vm: &Vm, origin: &Origin) -> Kind {
         match (origin, vm.runner()) {
             (Origin::Boot { .. } | Origin::Log { .. }, _) => Kind::Primary,
-            (Origin::Primary { .. }, None) => Kind::FirstBackup,
+            (Origin::Primary { .. }, None) => Kind::FirstStandby,
             (Origin::Primary { .. }, Some(runner)) => Kind::Transfer { from: runner.host.clone() },
         }
     }
@@ -49,10 +49,10 @@ impl Kind {
         match (self, vm.runner()) {
             (Kind::Primary, Some(_)) => true,
             (Kind::Primary, None) => {
-                let lacks_backup = vm.placement.as_ref().is_none_or(|placement| placement.is.backup.is_none());
-                boots(vm) && lacks_backup && !boots_alone(vm)
+                let lacks_standby = vm.placement.as_ref().is_none_or(|placement| placement.is.standby.is_none());
+                boots(vm) && lacks_standby && !boots_alone(vm)
             }
-            (Kind::FirstBackup | Kind::Transfer { .. }, runner) => {
+            (Kind::FirstStandby | Kind::Transfer { .. }, runner) => {
                 runner.is_some_and(|it| it.host == me || it.role == Role::Primary && it.peer.as_deref() == Some(me))
             }
         }
@@ -108,7 +108,7 @@ impl StartQueue {
             host.start_slots.is_none_or(|slots| own + others < slots)
         };
         let is_free = match kind {
-            Kind::FirstBackup => true,
+            Kind::FirstStandby => true,
             Kind::Primary => me.start_slots.is_none_or(|slots| active(kind) < slots),
             Kind::Transfer { from } => {
                 has_slot(me, self.active.len() as u32) && view.agent(from).is_none_or(|it| has_slot(it, active(kind)))

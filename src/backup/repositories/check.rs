@@ -4,17 +4,17 @@ use std::io::BufRead;
 
 use super::locks;
 use super::messages::Cause;
-use super::restic::{self, Patience};
+use super::restic::{self, Timeout};
 use crate::schedules::Repository;
 use crate::schedules::calendar::now;
 use crate::schedules::checks::Check;
 
 /// Makes the check that follows the `last`. An error is no verdict about the repository.
 pub(super) fn run(repository: &Repository, last: Option<&Check>) -> anyhow::Result<Check> {
-    let packs = restic::run(repository, &["list", "packs", "--no-lock"], Patience::Normal)?.lines().count();
+    let packs = restic::run(repository, &["list", "packs", "--no-lock"], Timeout::Normal)?.lines().count();
     let check = Check::after(last, packs, now());
     let share = format!("--read-data-subset={}/{}", check.share() + 1, check.shares);
-    let attempt = || locks::despite_dead(repository, || restic::run(repository, &["check", &share], Patience::Long));
+    let attempt = || locks::despite_dead(repository, || restic::run(repository, &["check", &share], Timeout::Long));
     // restic also calls it damage if the server goes away meanwhile. A second check then passes, or cannot begin.
     match attempt().or_else(|error| if Cause::of(&error) == Cause::Damaged { attempt() } else { Err(error) }) {
         Ok(_) => Ok(check),

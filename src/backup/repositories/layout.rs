@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use super::locks;
 use super::messages::Failure;
-use super::restic::{self, Patience};
+use super::restic::{self, Timeout};
 use crate::schedules::record::{Predecessors, Schedule, key};
 use crate::schedules::{Repository, calendar};
 use crate::snapshots::{Owner, Settings};
@@ -199,7 +199,7 @@ pub(super) struct Listing {
 /// Reads the snapshots with these IDs, or all.
 fn read_snapshots(repository: &Repository, ids: &[String]) -> anyhow::Result<Vec<ResticSnapshot>> {
     let arguments = ["snapshots", "--no-lock", "--json"].into_iter().chain(ids.iter().map(String::as_str));
-    let output = restic::run(repository, &Vec::from_iter(arguments), Patience::Normal)?;
+    let output = restic::run(repository, &Vec::from_iter(arguments), Timeout::Normal)?;
     let snapshots: Option<_> = serde_json::from_reader(output).context("restic's list of snapshots")?;
     Ok(snapshots.unwrap_or_default())
 }
@@ -218,7 +218,7 @@ fn read_readable(repository: &Repository) -> anyhow::Result<(Vec<ResticSnapshot>
         if named.len() == count {
             return Err(error);
         }
-        let ids = restic::run(repository, &["list", "snapshots", "--no-lock"], Patience::Normal)?;
+        let ids = restic::run(repository, &["list", "snapshots", "--no-lock"], Timeout::Normal)?;
         let mut ids = ids.lines().collect::<Result<Vec<_>, _>>()?;
         // Without a lock, a snapshot that has just been deleted is named too, but is no longer listed.
         let left_out = ids.extract_if(.., |id| named.iter().any(|short| id.starts_with(short))).count();
@@ -240,20 +240,15 @@ pub(super) fn list(repository: &Repository) -> anyhow::Result<Listing> {
     Ok(Listing { backups: backups.into_values().collect(), unreadable })
 }
 
-fn run_forget(
-    repository: &Repository,
-    options: &[&str],
-    backups: &[&Backup],
-    patience: Patience,
-) -> anyhow::Result<()> {
+fn run_forget(repository: &Repository, options: &[&str], backups: &[&Backup], timeout: Timeout) -> anyhow::Result<()> {
     let ids = backups.iter().flat_map(|backup| [&backup.manifest, &backup.files]).flatten().map(String::as_str);
     let arguments = Vec::from_iter(["forget"].into_iter().chain(options.iter().copied()).chain(ids));
-    locks::despite_dead(repository, || restic::run(repository, &arguments, patience)).map(drop)
+    locks::despite_dead(repository, || restic::run(repository, &arguments, timeout)).map(drop)
 }
 
 /// Fails if the backups other than these lack data. A [`prune`] would notice that only after these are gone.
 pub(super) fn check_others_are_whole(repository: &Repository, backups: &[&Backup]) -> anyhow::Result<()> {
-    run_forget(repository, &["--prune", "--dry-run"], backups, Patience::Long)
+    run_forget(repository, &["--prune", "--dry-run"], backups, Timeout::Long)
 }
 
 /// Deletes exactly these backups. Their data stay until a [`prune`].
@@ -261,12 +256,12 @@ pub(super) fn check_others_are_whole(repository: &Repository, backups: &[&Backup
 /// With `--prune`, restic 0.17 to 0.18.1 would go on after a refused deletion. On an append-only server, that uploads
 /// repacked data which nobody can remove.
 pub(super) fn forget(repository: &Repository, backups: &[&Backup]) -> anyhow::Result<()> {
-    run_forget(repository, &[], backups, Patience::Short)
+    run_forget(repository, &[], backups, Timeout::Short)
 }
 
 /// Deletes only the data that no snapshot uses.
 pub(super) fn prune(repository: &Repository) -> anyhow::Result<()> {
-    locks::despite_dead(repository, || restic::run(repository, &["prune"], Patience::Long)).map(drop)
+    locks::despite_dead(repository, || restic::run(repository, &["prune"], Timeout::Long)).map(drop)
 }
 
 impl Backup {

@@ -10,7 +10,7 @@ use nix::unistd::sethostname;
 use serde::Deserialize;
 
 use super::messages::Cause;
-use super::restic::{self, Patience, Restic};
+use super::restic::{self, Restic, Timeout};
 use crate::schedules::{Repository, calendar};
 
 /// restic's own limit. A live process renews its lock every five minutes.
@@ -22,12 +22,12 @@ struct Lock {
 }
 
 fn list(repository: &Repository) -> anyhow::Result<Vec<String>> {
-    Ok(restic::run(repository, &["list", "locks", "--no-lock"], Patience::Short)?.lines().collect::<Result<_, _>>()?)
+    Ok(restic::run(repository, &["list", "locks", "--no-lock"], Timeout::Short)?.lines().collect::<Result<_, _>>()?)
 }
 
 fn are_all_dead(repository: &Repository) -> anyhow::Result<bool> {
     for id in list(repository)? {
-        let lock = match restic::run(repository, &["cat", "lock", "--no-lock", &id], Patience::Short) {
+        let lock = match restic::run(repository, &["cat", "lock", "--no-lock", &id], Timeout::Short) {
             Ok(lock) => lock,
             // An interrupted upload leaves an empty file for ever. restic ignores it, and `unlock` leaves it alone.
             Err(_) if list(repository)?.contains(&id) => continue,
@@ -54,7 +54,7 @@ pub(super) fn unlock(repository: &Repository) -> anyhow::Result<()> {
     };
     // SAFETY: between fork and exec, the closure only makes system calls.
     let restic = Restic::start(repository, &["unlock"], Signal::SIGINT, |it| unsafe { it.pre_exec(rename) })?;
-    restic.wait_with(Patience::Normal)
+    restic.wait_with(Timeout::Normal)
 }
 
 /// Runs a command that takes a lock, and once more if only dead processes were in its way.

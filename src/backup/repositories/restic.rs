@@ -47,7 +47,7 @@ const INHERITED: [&str; 10] = [
 
 /// How long a command may take. None waits long for a repository that does not open.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Patience {
+pub(super) enum Timeout {
     /// It is given up after a few retries of any request.
     Short,
     Normal,
@@ -122,7 +122,7 @@ impl<'a> Restic<'a> {
     }
 
     /// Waits for its success, or until it `is_ready`.
-    fn watch(&mut self, patience: Patience, is_ready: impl Fn() -> anyhow::Result<bool>) -> anyhow::Result<()> {
+    fn watch(&mut self, timeout: Timeout, is_ready: impl Fn() -> anyhow::Result<bool>) -> anyhow::Result<()> {
         loop {
             let status = self.child.try_wait()?;
             if is_ready()? {
@@ -136,7 +136,7 @@ impl<'a> Restic<'a> {
             if messages.awaits_repository() {
                 bail!(failure(Cause::NoRepository));
             }
-            if messages.count_retries(patience == Patience::Short) >= MAX_RETRIES {
+            if messages.count_retries(timeout == Timeout::Short) >= MAX_RETRIES {
                 bail!(failure(Cause::Other));
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -144,25 +144,25 @@ impl<'a> Restic<'a> {
     }
 
     /// The same with a time limit.
-    fn watch_within(&mut self, patience: Patience, is_ready: impl Fn() -> nix::Result<bool>) -> anyhow::Result<()> {
-        let (start, timeout) = (Instant::now(), if patience == Patience::Long { LONG_TIMEOUT } else { TIMEOUT });
-        self.watch(patience, || Ok(is_ready()? || start.elapsed() >= timeout))?;
-        if start.elapsed() < timeout {
+    fn watch_within(&mut self, timeout: Timeout, is_ready: impl Fn() -> nix::Result<bool>) -> anyhow::Result<()> {
+        let (start, limit) = (Instant::now(), if timeout == Timeout::Long { LONG_TIMEOUT } else { TIMEOUT });
+        self.watch(timeout, || Ok(is_ready()? || start.elapsed() >= limit))?;
+        if start.elapsed() < limit {
             return Ok(());
         }
         let summary = self.messages()?.summary(self.repository);
         let said = if summary.is_empty() { summary } else { format!(": {summary}") };
-        bail!("restic has not ended in {}{said}", humantime::format_duration(timeout))
+        bail!("restic has not ended in {}{said}", humantime::format_duration(limit))
     }
 
     /// Waits for its success, as long as `check` passes.
     pub fn wait(mut self, check: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
-        self.watch(Patience::Normal, || check().map(|()| false))
+        self.watch(Timeout::Normal, || check().map(|()| false))
     }
 
-    /// Waits for its success, as long as the `patience` lasts.
-    pub fn wait_with(mut self, patience: Patience) -> anyhow::Result<()> {
-        self.watch_within(patience, || Ok(false))
+    /// Waits for its success, as long as the `timeout` lasts.
+    pub fn wait_with(mut self, timeout: Timeout) -> anyhow::Result<()> {
+        self.watch_within(timeout, || Ok(false))
     }
 }
 
@@ -186,19 +186,19 @@ pub(super) fn run_with_input(
     repository: &Repository,
     arguments: &[&str],
     input: &[u8],
-    patience: Patience,
+    timeout: Timeout,
 ) -> anyhow::Result<BufReader<File>> {
     let (stdin, mut output) = (memory_file()?, memory_file()?);
     stdin.write_all_at(input, 0)?;
     let stdout = output.try_clone()?;
-    Restic::start(repository, arguments, Signal::SIGINT, |it| it.stdin(stdin).stdout(stdout))?.wait_with(patience)?;
+    Restic::start(repository, arguments, Signal::SIGINT, |it| it.stdin(stdin).stdout(stdout))?.wait_with(timeout)?;
     output.rewind()?;
     Ok(BufReader::new(output))
 }
 
 /// The same without input.
-pub(super) fn run(repository: &Repository, arguments: &[&str], patience: Patience) -> anyhow::Result<BufReader<File>> {
-    run_with_input(repository, arguments, &[], patience)
+pub(super) fn run(repository: &Repository, arguments: &[&str], timeout: Timeout) -> anyhow::Result<BufReader<File>> {
+    run_with_input(repository, arguments, &[], timeout)
 }
 
 /// Calls `meanwhile` while a command is blocked on the second page of its output, and then interrupts the command.
@@ -206,7 +206,7 @@ pub(super) fn while_blocked(repository: &Repository, arguments: &[&str], meanwhi
     let (mut output, stdout) = io::pipe()?;
     fcntl(&stdout, FcntlArg::F_SETPIPE_SZ(PAGE_BYTES))?;
     let mut restic = Restic::start(repository, arguments, Signal::SIGINT, |it| it.stdout(stdout))?;
-    restic.watch_within(Patience::Short, || {
+    restic.watch_within(Timeout::Short, || {
         let mut polled = [PollFd::new(output.as_fd(), PollFlags::POLLIN)];
         poll(&mut polled, PollTimeout::ZERO)?;
         Ok(polled[0].revents().is_some_and(|events| events.contains(PollFlags::POLLIN)))
@@ -234,5 +234,5 @@ pub(super) fn dump<T>(
         bail!("{path} is longer than expected");
     }
     // If the stream was cut short, restic knows why.
-    restic.wait_with(Patience::Normal).and(result)
+    restic.wait_with(Timeout::Normal).and(result)
 }

@@ -109,9 +109,9 @@ fn fit(vm: &str, spec: &mut VmSpec, view: &View, nodes: usize) {
     if let Some(log) = spec.log.take_if(|log| log.quorum.nodes() > nodes) {
         note!("`{vm}` gets no log. With more hosts: lockstep update {vm} --log-quorum {}", log.quorum);
     }
-    if spec.backups > 0 && view.hosts.values().filter(|host| host.record.is_some()).count() < 2 {
+    if spec.standbys > 0 && view.hosts.values().filter(|host| host.record.is_some()).count() < 2 {
         note!("`{vm}` is unprotected. With a second host: lockstep protect {vm} --backups 1");
-        spec.backups = 0;
+        spec.standbys = 0;
     }
 }
 
@@ -147,8 +147,15 @@ async fn stage(
     for &id in &manifest.images {
         let download = download.clone();
         let file = on_a_thread(move || download.image(id)).await?;
-        protect::send(&*managed.view()?, &lockstep_spec::Image { id, origin: None, is_file: false }, &path_of(&file))
-            .await?;
+        let has_it = |spec: &VmSpec| spec.guest.iter().flat_map(|guest| &guest.image).any(|image| image.id == id);
+        let vm = manifest.settings.vms.iter().find(|(_, vm)| has_it(&vm.spec)).map_or("", |(name, _)| name);
+        protect::send(
+            &*managed.view()?,
+            vm,
+            &lockstep_spec::Image { id, origin: None, is_file: false },
+            &path_of(&file),
+        )
+        .await?;
     }
     Ok(())
 }

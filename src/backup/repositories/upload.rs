@@ -13,7 +13,7 @@ use nix::sys::signal::Signal;
 use super::layout::{Form, Item, Label, MANIFEST, Manifest, Part, ROOT};
 use super::locks;
 use super::mount::{Content, Tree};
-use super::restic::{self, Patience, Restic};
+use super::restic::{self, Restic, Timeout};
 use crate::schedules::Repository;
 
 /// The files of a backup.
@@ -80,5 +80,5 @@ impl Upload {
 pub(super) fn commit(repository: &Repository, label: &Label, manifest: &Manifest) -> anyhow::Result<()> {
     let [tags, host, time] = label.options(Part::Manifest);
     let arguments = ["backup", "--force", &tags, &host, &time, "--stdin", "--stdin-filename", MANIFEST];
-    restic::run_with_input(repository, &arguments, &serde_json::to_vec_pretty(manifest)?, Patience::Normal).map(drop)
+    restic::run_with_input(repository, &arguments, &serde_json::to_vec_pretty(manifest)?, Timeout::Normal).map(drop)
 }

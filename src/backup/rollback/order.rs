@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{bail, ensure};
 use futures_util::future::join_all;
 use lockstep_cluster::state::View;
-use lockstep_cluster::state::replica_status::REPLICA_PATIENCE;
+use lockstep_cluster::state::replica_status::REPLICA_TIMEOUT;
 use lockstep_hypervisor::output::print;
 use lockstep_hypervisor::output::wait::Wait;
 use lockstep_hypervisor::process::{GRACE, signalled};
@@ -48,9 +48,9 @@ pub(super) async fn stop(managed: &mut Managed, settings: &Settings, grace: Opti
             let grace = grace.or(vm.stop_timeout_ms.map(Duration::from_millis)).unwrap_or(GRACE);
             ensure!(stop_quietly(managed, name, grace).await? == ExitCode::SUCCESS, "`{name}` may still run");
         }
-        let is_gone = |view: &View| view.vms.get(name).is_none_or(|vm| vm.sides.is_empty()).then_some(());
+        let is_gone = |view: &View| view.vms.get(name).is_none_or(|vm| vm.replicas.is_empty()).then_some(());
         managed.until(&format!("the processes of `{name}` to end"), is_gone).await?;
-        lifecycle::await_verdict(managed, name).await?;
+        lifecycle::await_recorded_end(managed, name).await?;
     }
     Ok(())
 }
@@ -61,7 +61,7 @@ async fn await_health(managed: &Managed, name: &str) -> anyhow::Result<()> {
     wait.set(Some(format!("`{name}` to become healthy")));
     while let Some(runner) = managed.vm(&*managed.view()?, name)?.runner().cloned() {
         // A guest that still boots has no health yet. Nor has a pod whose checked services are stopped.
-        if let Ok(status) = runner.port().status(REPLICA_PATIENCE).await
+        if let Ok(status) = runner.port().status(REPLICA_TIMEOUT).await
             && status.health.map_or(!status.services.is_empty(), |health| health != Health::Starting)
         {
             break;

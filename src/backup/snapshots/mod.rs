@@ -118,7 +118,7 @@ impl Snapshots {
 
     /// Saves the owner's settings, the volumes that they name, and those of `more_volumes` that exist.
     pub async fn take(&self, owner: &Owner, kind: Kind, more_volumes: &BTreeSet<String>) -> anyhow::Result<Snapshot> {
-        let view = reader::look_through(&self.sessions).await?;
+        let view = reader::read_current_over(&self.sessions).await?;
         let settings = Settings::capture(&self.sessions, &view, owner).await?;
         self.take_with(owner, kind, &settings, more_volumes).await
     }

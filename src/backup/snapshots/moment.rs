@@ -48,7 +48,7 @@ impl Moment {
         // In this order, the view has no host that an entry of the catalogue has superseded.
         known.renew().await?;
         let newest = known.newest();
-        let view = reader::look_through(sessions).await?;
+        let view = reader::read_current_over(sessions).await?;
         let mut volumes = newest.catalogue.volumes.clone();
         let listed: usize = volumes.values().map(|volume| volume.snapshots.0.len()).sum();
         volumes.retain(|name, _| names.contains(name));
@@ -61,7 +61,7 @@ impl Moment {
             let vm = view.vms.get(name).cloned().unwrap_or_default();
             if let Some(runner) = vm.runner() {
                 writers.insert(name.to_owned(), runner.control.clone());
-            } else if needs_holds && vm.sides.iter().any(|replica| replica.state != Phase::Waiting) {
+            } else if needs_holds && vm.replicas.iter().any(|replica| replica.state != Phase::Waiting) {
                 bail!(Spoiled(format!("no host runs `{name}` at the moment")));
             } else if needs_holds && users::ask(&newest.catalogue, volume).await == Use::Used {
                 unreachable.insert(name.split('/').next().unwrap_or_default().to_owned());

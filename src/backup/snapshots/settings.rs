@@ -10,7 +10,7 @@ use lockstep_arbiter::zookeeper::value::Value;
 use lockstep_cluster::records::listings;
 use lockstep_cluster::records::listings::{Listing, Row};
 use lockstep_cluster::records::table::{MAX_BYTES, directories, stop_timeouts};
-use lockstep_cluster::state::replica_status::REPLICA_PATIENCE;
+use lockstep_cluster::state::replica_status::REPLICA_TIMEOUT;
 use lockstep_cluster::state::{View, Vm, reader};
 use lockstep_image::roots::RootId;
 use lockstep_spec::options::Options;
@@ -61,7 +61,7 @@ async fn without_finished_jobs(vm: &Vm, spec: &VmSpec) -> Option<Guest> {
     let mut options = Options::clone(&guest.options);
     let mut jobs = Vec::from_iter(options.program.skipped_at_boot().map(|container| container.name.clone()));
     let runner = vm.runner().filter(|_| !jobs.is_empty())?;
-    let services = runner.port().status(REPLICA_PATIENCE).await.ok()?.services;
+    let services = runner.port().status(REPLICA_TIMEOUT).await.ok()?.services;
     jobs.retain(|name| services.iter().any(|it| it.name == *name && it.end.is_some() && !it.has_crashed));
     options.program.started.retain(|name| !jobs.contains(name));
     Some(Guest { options: Arc::new(options), ..guest })

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use lockstep_testbed::cluster::{Cluster, HOSTS, OPERATOR};
 use lockstep_testbed::site::guests_address;
 use lockstep_testbed::statistics::median;
-use lockstep_testbed::{PATIENCE, eventually};
+use lockstep_testbed::{TIMEOUT, eventually};
 
 use super::servers::{Service, image_of, protect};
 use super::usage::Usage;
@@ -96,7 +96,7 @@ fn answer_ms(cluster: &Cluster, port: u16, request: &[u8]) -> anyhow::Result<f64
     let ask = || {
         let began = Instant::now();
         let mut stream = TcpStream::connect((guests_address(0), port))?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         stream.write_all(request)?;
         stream.read_exact(&mut [0]).map(|()| began.elapsed().as_secs_f64() * 1e3)
     };

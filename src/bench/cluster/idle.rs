@@ -33,11 +33,11 @@ fn idle(bench: &Bench, cluster: &Cluster, what: &str, settle: u64, seconds: u64)
 /// Lets PostgreSQL compute, without writes, until its VM has stored a snapshot. Returns the bytes of that.
 fn force_snapshot(cluster: &Cluster, server: &Server) -> anyhow::Result<u64> {
     let before = newest_snapshot(cluster, POSTGRES)?;
-    let look = || {
+    let poll = || {
         server.ask(cluster, "select count(*) from (select generate_series(1, 1000000)) as numbers")?;
         Ok(newest_snapshot(cluster, POSTGRES)?.filter(|newest| Some(*newest) != before).map(|newest| newest.bytes))
     };
-    eventually("the VM stores a snapshot", || look().transpose())?
+    eventually("the VM stores a snapshot", || poll().transpose())?
 }
 
 /// What the hosts use in a second until the idle VM has stored its next snapshot, and how many seconds that takes.

@@ -10,7 +10,7 @@ use lockstep_image::cache::BELOW_CACHE_HOME;
 use lockstep_image::store::Store;
 use lockstep_testbed::cluster::{Cluster, OPERATOR};
 use lockstep_testbed::site::{NAMES, guests_address};
-use lockstep_testbed::{PATIENCE, eventually};
+use lockstep_testbed::{TIMEOUT, eventually};
 use nix::sys::signal::Signal;
 use serde_json::{Map, Value, json};
 use tar::{Builder, EntryType, Header};
@@ -108,7 +108,7 @@ impl Client {
         stream.set_read_timeout(Some(RECONNECT_AFTER))?;
         let mut client = Client(BufReader::new(stream));
         client.write()?;
-        client.0.get_ref().set_read_timeout(Some(PATIENCE))?;
+        client.0.get_ref().set_read_timeout(Some(TIMEOUT))?;
         Ok(client)
     }
 

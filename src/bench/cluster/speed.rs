@@ -88,7 +88,7 @@ impl<const N: usize> Candidates<N> {
     }
 }
 
-/// The speed of two unprotected guests that are under load together, relative to one. A backup repeats its primary's
+/// The speed of two unprotected guests that are under load together, relative to one. A standby repeats its primary's
 /// work on the same cores, so this shows how much of a cluster's cost is the machine's.
 fn side_by_side(bench: &Bench, cluster: &Cluster, [one, other]: [&Server; 2], load: Load) -> anyhow::Result<f64> {
     let seconds = bench.size(3, 5);

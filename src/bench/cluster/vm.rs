@@ -37,8 +37,8 @@ pub fn protected(cluster: &Cluster, name: &str) -> anyhow::Result<Value> {
 pub(crate) fn protected_without(cluster: &Cluster, host: &str) -> anyhow::Result<()> {
     let uses_host =
         |vm: &Value| vm["runs_on"] == host || vm["backups"].as_array().into_iter().flatten().any(|it| it == host);
-    let look = || all_protected(cluster).filter(|vms| !vms.iter().any(uses_host)).map(drop);
-    eventually(&format!("all VMs are protected without {host}"), look)
+    let poll = || all_protected(cluster).filter(|vms| !vms.iter().any(uses_host)).map(drop);
+    eventually(&format!("all VMs are protected without {host}"), poll)
 }
 
 /// The host that runs a protected VM, and the bytes that it has logged.

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use lockstep_replication::Method;
-use lockstep_testbed::PATIENCE;
+use lockstep_testbed::TIMEOUT;
 use lockstep_testbed::pair::Vm;
 use lockstep_testbed::site::{GUEST, SERVER, Site, Visit};
 use lockstep_testbed::statistics::median;
@@ -44,7 +44,7 @@ impl Group {
             let first = all.len();
             for number in first..first + BATCH {
                 let mut client = TcpStream::connect((GUEST, port)).with_context(|| format!("client {number}"))?;
-                client.set_read_timeout(Some(PATIENCE))?;
+                client.set_read_timeout(Some(TIMEOUT))?;
                 // Its port is free again as soon as it is closed.
                 setsockopt(&client, sockopt::Linger, &nix::libc::linger { l_onoff: 1, l_linger: 0 })?;
                 client.write_all(&greeting(number))?;

@@ -6,14 +6,14 @@ use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use lockstep_testbed::PATIENCE;
+use lockstep_testbed::TIMEOUT;
 use lockstep_testbed::load::redis::{Connection, Reply};
 use lockstep_testbed::pair::Host;
 use lockstep_testbed::process::Process;
 use lockstep_testbed::proxy::Proxy;
 use lockstep_testbed::site::{GUEST, SERVER, Site, channel_address};
 
-use crate::window::{Look, Window};
+use crate::window::{Sample, Window};
 use crate::{Bench, pause};
 
 /// The port on which `stream` receives.
@@ -42,8 +42,8 @@ pub(crate) fn round_trips(count: usize) -> anyhow::Result<Vec<f64>> {
 
 fn connect(port: u16) -> anyhow::Result<TcpStream> {
     let stream = TcpStream::connect((GUEST, port)).context("cannot connect to the guest")?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
     Ok(stream)
 }
 
@@ -65,9 +65,9 @@ fn bulk(
         Ok(moved as f64)
     };
     moved_for(WARM_UP)?;
-    let before = bench.block_on(Look::at(primary))?;
+    let before = bench.block_on(Sample::at(primary))?;
     let moved = moved_for(long)?;
-    Ok(bench.block_on(Look::at(primary))?.since(&before, moved))
+    Ok(bench.block_on(Sample::at(primary))?.since(&before, moved))
 }
 
 /// Measures a transfer from the guest.
@@ -104,7 +104,7 @@ pub(crate) fn link_round_trips(site: &Site, delay: Option<Duration>, count: usiz
         });
         let mut stream = site.host(0).within(|| TcpStream::connect(address))??;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         let mut samples = Vec::with_capacity(count);
         for _ in 0..count {
             let began = Instant::now();

@@ -17,7 +17,7 @@ use lockstep_testbed::pair::Vm;
 use lockstep_testbed::process::Process;
 use lockstep_testbed::site::{GUEST, Site, Visit, guests_address};
 use lockstep_testbed::statistics::median;
-use lockstep_testbed::{PATIENCE, process};
+use lockstep_testbed::{TIMEOUT, process};
 use nix::poll::{PollFd, PollFlags, ppoll};
 
 use super::{LISTENS, Machine};
@@ -82,7 +82,7 @@ fn relay(taps: &[Tap; 2], stop: &AtomicBool) -> anyhow::Result<()> {
 /// Megabytes a second. The first second does not count, because slow start depends on the luck of the first loss.
 fn rate(server: &str, duration: Duration) -> anyhow::Result<f64> {
     let mut stream = TcpStream::connect((server, PORT))?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     let mut receive = |duration: Duration| {
         let (began, mut buffer, mut bytes) = (Instant::now(), vec![0; 1 << 16], 0);
         while began.elapsed() < duration {

@@ -59,7 +59,7 @@ struct Samples {
     first_answer_s: Vec<f64>,
 }
 
-/// A primary with a backup, or without one.
+/// A primary with a standby, or without one.
 pub enum Machine {
     /// Without.
     Alone(Box<Alone>),

@@ -12,7 +12,7 @@ use lockstep_testbed::site::{SERVER, Site, guests_address};
 use tempfile::TempDir;
 
 use crate::Bench;
-use crate::window::{Look, Window};
+use crate::window::{Sample, Window};
 
 /// The options of `lockstep primary` for the guest. It writes no snapshot in its first hour.
 pub(crate) const REDIS: &str = "-- redis-server --protected-mode no --save 3600 1";
@@ -30,9 +30,9 @@ fn rate(server: SocketAddr, pipeline: usize, count: usize) -> anyhow::Result<f64
 
 /// Measures `rate` for a guest, and the cost for its host.
 pub(crate) fn requests(bench: &Bench, primary: &Process, pipeline: usize, count: usize) -> anyhow::Result<Window> {
-    let before = bench.block_on(Look::at(primary))?;
+    let before = bench.block_on(Sample::at(primary))?;
     let rate = rate(SERVER, pipeline, count)?;
-    let after = bench.block_on(Look::at(primary))?;
+    let after = bench.block_on(Sample::at(primary))?;
     // The window includes the start and end of `redis-benchmark`; its own rate does not.
     Ok(Window { rate, ..after.since(&before, 2.0 * count as f64) })
 }

@@ -16,7 +16,7 @@ use lockstep_os::task;
 use super::{Directory, images};
 use crate::files;
 use crate::state::View;
-use crate::state::reader::look;
+use crate::state::reader::read_current;
 
 /// Where a recording is.
 enum Place {
@@ -54,7 +54,7 @@ pub struct Recording {
 /// The recordings of a VM, the oldest first. There is at least one.
 pub async fn find(vm: &str, arbiter: Option<&ArbiterUri>) -> anyhow::Result<Vec<Found>> {
     let view = match arbiter {
-        Some(arbiter @ ArbiterUri::ZooKeeper(_)) => Some(look(arbiter).await?),
+        Some(arbiter @ ArbiterUri::ZooKeeper(_)) => Some(read_current(arbiter).await?),
         Some(ArbiterUri::File(_) | ArbiterUri::Etcd(_)) | None => None,
     };
     let mut found = match &view {

@@ -26,7 +26,7 @@ use crate::state::View;
 /// An image stays for so long after it has arrived or was needed. An operator sends it before any VM names it.
 const IMAGE_GRACE: Duration = Duration::from_secs(120);
 /// How long an agent may take to count its files. Its disk may hang.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Counts files of the host that are not the agent's.
 pub type CountOthers = Arc<dyn Fn(&mut Tally) -> io::Result<()> + Send + Sync>;
@@ -192,7 +192,7 @@ pub async fn of_hosts(view: &View) -> BTreeMap<String, Result<Vec<FileSystemUsag
 }
 
 async fn of_agent(address: &str) -> Result<Vec<FileSystemUsage>, Unknown> {
-    match timeout(PATIENCE, files::usage(address)).await {
+    match timeout(TIMEOUT, files::usage(address)).await {
         Ok(Ok(usage)) => Ok(usage),
         Ok(Err(FilesError::Refused(why))) if why == files::UNKNOWN_REQUEST => Err(Unknown::OlderRelease),
         Ok(Err(FilesError::Io(error))) if error.kind() == io::ErrorKind::PermissionDenied => {

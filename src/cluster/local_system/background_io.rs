@@ -5,7 +5,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 /// How long the loop waits for work that it has just begun. A sound disk is usually done by then.
-const PATIENCE: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_millis(100);
 
 /// At most one piece of work, on a thread of its own. (A runtime would not end before its blocking tasks.)
 #[derive(Debug)]
@@ -20,17 +20,17 @@ impl<T> Default for Background<T> {
 impl<T: Send + 'static> Background<T> {
     /// Begins `work`, unless earlier work is under way. Returns the result of either; `None`: call again later.
     pub fn run(&mut self, work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Option<io::Result<T>> {
-        let (result, patience) = match self.0.take() {
+        let (result, timeout) = match self.0.take() {
             Some(result) => (result, Duration::ZERO),
             None => {
                 let (done, result) = mpsc::channel();
                 if let Err(error) = std::thread::Builder::new().name("file".into()).spawn(move || done.send(work())) {
                     return Some(Err(error));
                 }
-                (result, PATIENCE)
+                (result, TIMEOUT)
             }
         };
-        match result.recv_timeout(patience) {
+        match result.recv_timeout(timeout) {
             Ok(result) => Some(result),
             Err(RecvTimeoutError::Disconnected) => Some(Err(io::Error::other("the thread that writes has panicked"))),
             Err(RecvTimeoutError::Timeout) => {

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 /// A disk that has not completed a write in this time is reported as hung.
-pub const DISK_PATIENCE: Duration = Duration::from_secs(3);
+pub const DISK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A disk with fewer free bytes is reported as full, although it may take the probe's small write.
 const LEAST_FREE_BYTES: u64 = 4 << 20;
@@ -58,7 +58,7 @@ impl std::fmt::Display for FailedTrial {
         let FailedTrial { backend, reason, file, falls_back } = self;
         let consequence = match falls_back {
             true => "new VMs use the back end `process`",
-            false => "a backup there may not be able to take over",
+            false => "a standby there may not be able to take over",
         };
         write!(f, "the back end `{backend}` has failed the trial of replay ({reason}), so {consequence}. ")?;
         match file {
@@ -207,7 +207,7 @@ impl DiskProbe {
         Ok(DiskProbe { path: directory.into(), wake, state })
     }
 
-    /// The result of a write that begins after this call, within [`DISK_PATIENCE`]. `None`: the directory does not
+    /// The result of a write that begins after this call, within [`DISK_TIMEOUT`]. `None`: the directory does not
     /// exist yet.
     pub async fn check(&self) -> Option<Disk> {
         let (asked, mut state) = (Instant::now(), self.state.clone());
@@ -215,7 +215,7 @@ impl DiskProbe {
         let _ = self.wake.try_send(());
         let since = state.borrow().running_since.unwrap_or(asked);
         let finished = state.wait_for(|state| state.last_began >= Some(asked));
-        if let Ok(Ok(state)) = timeout_at(since + DISK_PATIENCE, finished).await {
+        if let Ok(Ok(state)) = timeout_at(since + DISK_TIMEOUT, finished).await {
             return state.last.clone();
         }
         let fault = Some(DiskFault::Hung { seconds: Some(since.elapsed().as_secs()) });

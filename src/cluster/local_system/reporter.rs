@@ -19,7 +19,7 @@ pub const NODE: &str = "storage.node";
 const TAIL_BYTES: u64 = 4096;
 
 /// How long reading it may take.
-const READ_PATIENCE: Duration = Duration::from_millis(500);
+const READ_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// See the module.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl Reporter {
         let mut report = HostReport { disks, failed_trial, ..HostReport::default() };
         if self.store_disk.is_some() && !is_hung {
             let data = self.data.clone();
-            if let Ok(Ok(failure)) = timeout(READ_PATIENCE, spawn_blocking(move || node_failure(&data))).await {
+            if let Ok(Ok(failure)) = timeout(READ_TIMEOUT, spawn_blocking(move || node_failure(&data))).await {
                 report.failures.extend(failure);
             }
         }

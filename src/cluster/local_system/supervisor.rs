@@ -95,7 +95,7 @@ impl Launch<'_> {
     /// Starts the child. `ended` is called after its end.
     pub fn start(&self, ended: impl FnOnce() + Send + 'static) -> io::Result<Child> {
         let installed = installed_program();
-        // During an upgrade the file may be missing, or still being written. A VM must not wait for its backup then. An
+        // During an upgrade the file may be missing, or still being written. A VM must not wait for its standby then. An
         // agent must, or it would go on to start the old version.
         let mut child = self.spawn(&installed, &installed).or_else(|error| {
             if self.lifetime == Lifetime::EndsWithParent {

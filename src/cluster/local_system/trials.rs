@@ -86,7 +86,7 @@ impl Conditions {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Verdict {
+struct StoredTrial {
     conditions: Conditions,
     /// `None`: it has passed.
     failure: Option<String>,
@@ -117,7 +117,8 @@ impl Trials {
 
     /// Whether this back end has passed under the present conditions.
     pub fn has_passed(&self, backend: Backend) -> bool {
-        let verdict = self.note(backend).and_then(|note| serde_json::from_slice::<Verdict>(&fs::read(note).ok()?).ok());
+        let verdict =
+            self.note(backend).and_then(|note| serde_json::from_slice::<StoredTrial>(&fs::read(note).ok()?).ok());
         verdict.is_some_and(|verdict| verdict.conditions == Conditions::here())
     }
 
@@ -125,7 +126,7 @@ impl Trials {
     pub fn failure(&self, backend: Backend) -> Option<FailedTrial> {
         let path = self.archive(backend)?;
         let mut archive = tar::Archive::new(GzDecoder::new(File::open(&path).ok()?));
-        let verdict: Verdict = serde_json::from_reader(archive.entries().ok()?.next()?.ok()?).ok()?;
+        let verdict: StoredTrial = serde_json::from_reader(archive.entries().ok()?.next()?.ok()?).ok()?;
         let reason = verdict.failure.filter(|_| verdict.conditions == Conditions::here())?;
         Some(FailedTrial {
             backend: backend.to_string(),
@@ -146,13 +147,13 @@ impl Trials {
         if self.failure(backend).is_some() {
             return Ok(());
         }
-        let verdict = serde_json::to_vec(&Verdict { conditions: Conditions::here(), failure: None })?;
+        let verdict = serde_json::to_vec(&StoredTrial { conditions: Conditions::here(), failure: None })?;
         replace(self.archive(backend), self.note(backend), &verdict).map(drop)
     }
 
     /// Stores a failure with these files, by name. Returns the archive's path.
     pub fn fail(&self, backend: Backend, reason: &str, files: &[(&str, Vec<u8>)]) -> io::Result<PathBuf> {
-        let verdict = Verdict { conditions: Conditions::here(), failure: Some(reason.into()) };
+        let verdict = StoredTrial { conditions: Conditions::here(), failure: Some(reason.into()) };
         let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
         for (name, bytes) in [(VERDICT, serde_json::to_vec_pretty(&verdict)?)].iter().chain(files) {
             let mut header = tar::Header::new_gnu();

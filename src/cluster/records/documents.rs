@@ -105,7 +105,8 @@ pub struct Host {
     /// Grows when the agent sees that its host was taken for lost. This shows that the host is alive.
     pub beat: u64,
     /// VMs that have a process on the host.
-    pub sides: Vec<String>,
+    #[serde(rename = "sides")]
+    pub replicas: Vec<String>,
     /// How many replicas the host starts at once. `None`: its agent is of a release that starts all at once, and that
     /// does not read `starting`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -187,9 +188,9 @@ mod tests {
 
     #[test]
     fn a_record_survives_and_later_versions_may_add_to_it() {
-        let side =
+        let replica =
             Replica { version: VERSION, vm: "vm".into(), role: Role::Primary, generation: 3, ..Replica::default() };
-        assert_eq!(Replica::from_bytes(&side.to_bytes()).unwrap(), side);
+        assert_eq!(Replica::from_bytes(&replica.to_bytes()).unwrap(), replica);
         let read = Replica::from_bytes(
             br#"{"version":1,"vm":"vm","role":"backup","colour":"red","process":{"number":"7","x":1}}"#,
         );

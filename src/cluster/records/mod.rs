@@ -42,7 +42,7 @@
 //! | `listings` | the labels, networks and ports of Compose's services |
 //! | `notifications` | the settings of `cluster notify` |
 //! | [`publication`] | keeps a record in the ensemble while its process runs |
-//! | [`replica_entry`] | does so for a primary or a backup |
+//! | [`replica_entry`] | does so for a primary or a standby |
 
 mod documents;
 pub mod history;

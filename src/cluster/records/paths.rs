@@ -30,7 +30,7 @@ impl Paths {
     }
 
     /// The parent of the nodes of a VM's replicas.
-    pub fn sides(&self, vm: &str) -> String {
+    pub fn replicas(&self, vm: &str) -> String {
         format!("{}/sides", vm_path(&self.root, vm))
     }
 
@@ -109,7 +109,7 @@ mod tests {
     fn the_tree_is_where_the_documentation_says() {
         let paths = Paths::below("/lockstep");
         assert_eq!(paths.register("vm 1"), "/lockstep/vms/vm%201/generation");
-        assert_eq!(paths.sides("vm"), "/lockstep/vms/vm/sides");
+        assert_eq!(paths.replicas("vm"), "/lockstep/vms/vm/sides");
         assert_eq!((paths.vms().as_str(), paths.hosts().as_str()), ("/lockstep/vms", "/lockstep/hosts"));
         assert_eq!(paths.placement("vm"), "/lockstep/vms/vm/placement");
         assert_eq!(paths.reservation("a/b"), "/lockstep/reservations/a%2Fb");

@@ -29,10 +29,11 @@ pub struct Placement {
     /// The host that runs the VM, or is to boot or restore it.
     pub primary: Option<String>,
     /// The host that protects the VM, or is to protect it.
-    pub backup: Option<String>,
-    /// Whether the backup has protected the VM at some time.
+    #[serde(rename = "backup")]
+    pub standby: Option<String>,
+    /// Whether the standby has protected the VM at some time.
     pub protected: bool,
-    /// An old backup, which protects the VM until `backup` can replace it.
+    /// An old standby, which protects the VM until `backup` can replace it.
     pub leaving: Option<String>,
     /// The hosts that an operator wants, until the replicas are there.
     pub wish: Option<Wish>,
@@ -72,7 +73,8 @@ pub struct Wish {
     /// The host that is to run the VM.
     pub primary: String,
     /// The host that is to protect the VM; `None`: any.
-    pub backup: Option<String>,
+    #[serde(rename = "backup")]
+    pub standby: Option<String>,
 }
 
 /// A host that is excluded.
@@ -110,7 +112,7 @@ impl Default for Placement {
             created_after: 0,
             restore: None,
             primary: None,
-            backup: None,
+            standby: None,
             protected: false,
             leaving: None,
             wish: None,
@@ -147,7 +149,7 @@ impl Placement {
 
     /// The hosts that run or protect the VM, or are to.
     pub fn hosts(&self) -> impl Iterator<Item = &String> {
-        [&self.primary, &self.backup, &self.leaving].into_iter().flatten()
+        [&self.primary, &self.standby, &self.leaving].into_iter().flatten()
     }
 
     /// Whether the guest has ended by a crash.

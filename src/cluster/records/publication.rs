@@ -19,10 +19,10 @@ use super::Record;
 use super::paths::{node_of, second_node_of};
 
 /// Time limit for one request, before another server is asked.
-const PATIENCE: Duration = Duration::from_millis(1000);
+const TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// Time limit for deleting the record at the end.
-const LAST_PATIENCE: Duration = Duration::from_millis(1000);
+const LAST_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// Pause after a session or a server has failed.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -49,7 +49,7 @@ impl Publication {
     /// Deletes the record if that is possible at once. Otherwise it disappears when the session expires.
     pub async fn end(mut self) {
         drop(self.stop.take());
-        let _ = timeout(LAST_PATIENCE, &mut self.task).await;
+        let _ = timeout(LAST_TIMEOUT, &mut self.task).await;
     }
 }
 
@@ -97,7 +97,7 @@ struct Publisher<R> {
 
 /// Runs a request with a time limit.
 async fn in_time<T>(request: impl Future<Output = Result<T, zk::Error>>) -> Result<T, zk::Error> {
-    timeout(PATIENCE, request).await.unwrap_or(Err(zk::Error::Timeout))
+    timeout(TIMEOUT, request).await.unwrap_or(Err(zk::Error::Timeout))
 }
 
 impl<R: Record> Publisher<R> {
@@ -211,7 +211,7 @@ impl<R: Record> Publisher<R> {
             let mut instead = client.new_multi_writer();
             instead.add_delete(&path, Some(stat.version))?;
             instead.add_create(&path, &bytes, &session.ephemeral())?;
-            match timeout(PATIENCE, instead.commit()).await.map_err(|_| zk::Error::Timeout)? {
+            match timeout(TIMEOUT, instead.commit()).await.map_err(|_| zk::Error::Timeout)? {
                 Ok(_) => return Ok(Node { path, version: 0 }),
                 Err(zk::MultiWriteError::OperationFailed {
                     source: zk::Error::NoNode | zk::Error::BadVersion | zk::Error::NodeExists,

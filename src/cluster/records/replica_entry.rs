@@ -21,7 +21,7 @@ pub struct Entry {
     /// Sessions to the ensemble that stores the list.
     pub sessions: Arc<Sessions>,
     /// The constant part of the record.
-    pub side: Replica,
+    pub replica: Replica,
 }
 
 /// Lists a replica in the cluster until this is dropped.
@@ -32,19 +32,19 @@ pub struct Listed {
 
 impl Listed {
     /// Lists the replica that `control` describes.
-    pub fn start(Entry { sessions, side }: Entry, control: &HostControl) -> Self {
+    pub fn start(Entry { sessions, replica }: Entry, control: &HostControl) -> Self {
         let mut summary = control.summary();
-        let host = side.host.clone();
-        let sides = Paths::below(sessions.root()).sides(&side.vm);
-        let first = record(&side, &summary.borrow_and_update());
+        let host = replica.host.clone();
+        let replicas = Paths::below(sessions.root()).replicas(&replica.vm);
+        let first = record(&replica, &summary.borrow_and_update());
         let (sender, record_now) = watch::channel(first);
         let following = sessions.handle().spawn(task::any(async move {
             while summary.changed().await.is_ok() {
-                let now = record(&side, &summary.borrow_and_update());
+                let now = record(&replica, &summary.borrow_and_update());
                 sender.send_if_modified(|record| std::mem::replace(record, now) != *record);
             }
         }));
-        Listed { publication: Publication::start(sessions, sides, &host, record_now), following }
+        Listed { publication: Publication::start(sessions, replicas, &host, record_now), following }
     }
 
     /// Removes the replica from the list.
@@ -54,15 +54,15 @@ impl Listed {
     }
 }
 
-fn record(side: &Replica, summary: &Summary) -> Replica {
+fn record(replica: &Replica, summary: &Summary) -> Replica {
     let Summary { role, state, generation, peer, memory_mib, volume } = summary.clone();
     let protected = match role {
         Role::Primary => true,
         Role::Backup => matches!(state, Phase::Following | Phase::Finishing | Phase::HandedOver),
         Role::Unprotected | Role::Waiting | Role::Retired => false,
     };
-    let memory_mib = memory_mib.or(side.memory_mib);
-    Replica { version: VERSION, role, state, generation, peer, memory_mib, protected, volume, ..side.clone() }
+    let memory_mib = memory_mib.or(replica.memory_mib);
+    Replica { version: VERSION, role, state, generation, peer, memory_mib, protected, volume, ..replica.clone() }
 }
 
 /// The address at which other hosts reach a listener on `address` of this host. If it listens on all interfaces, this

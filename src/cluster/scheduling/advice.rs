@@ -34,30 +34,30 @@ pub fn boot_command(name: &str, spec: &VmSpec) -> String {
     }
 }
 
-/// What ends the wait of a new VM for its first backup.
-fn remedies_for_first_backup(name: &str, spec: &VmSpec) -> String {
+/// What ends the wait of a new VM for its first standby.
+fn remedies_for_first_standby(name: &str, spec: &VmSpec) -> String {
     let step = match spec.program().service {
-        Some(_) => "put `x-lockstep: {backups: 0}` into its Compose file, and repeat the command".into(),
+        Some(_) => "put `x-lockstep: {standbys: 0}` into its Compose file, and repeat the command".into(),
         None => format!("lockstep protect {name} --backups 0"),
     };
     format!("Start or add another host (lockstep cluster token), or run it unprotected: {step}")
 }
 
 /// Prints the remedies, unless this command has: it may check and await several VMs, each several times.
-pub fn warn_of_first_backup(name: &str, spec: &VmSpec, reasons: &PlacementErrors) {
+pub fn warn_of_first_standby(name: &str, spec: &VmSpec, reasons: &PlacementErrors) {
     static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let remedies = remedies_for_first_backup(name, spec);
+    let remedies = remedies_for_first_standby(name, spec);
     if PRINTED.lock().unwrap_or_else(PoisonError::into_inner).insert(remedies.clone()) {
-        note!("no host can be its backup yet, and its guest starts only with a backup: {reasons}. {remedies}");
+        note!("no host can be its standby yet, and its guest starts only with a standby: {reasons}. {remedies}");
     }
 }
 
-/// Why no host can be the first backup for which a new VM waits.
-pub fn lacks_first_backup(view: &View, name: &str) -> Option<PlacementErrors> {
+/// Why no host can be the first standby for which a new VM waits.
+pub fn lacks_first_standby(view: &View, name: &str) -> Option<PlacementErrors> {
     let vm = view.vms.get(name).filter(|vm| vm.runner().is_none() && vm.is_to_boot() && !boots_alone(vm))?;
     let (spec, placement) = (&vm.spec.as_ref()?.is, &vm.placement.as_ref()?.is);
     let primary =
-        placement.primary.as_deref().filter(|_| placement.backup.is_none() && !placement.asked && !vm.has_ended())?;
+        placement.primary.as_deref().filter(|_| placement.standby.is_none() && !placement.asked && !vm.has_ended())?;
     Fitting { view, times: &Times::default() }.choose(&Wanted { vm: name, spec, other: Some(primary) }, None).err()
 }
 
@@ -100,15 +100,15 @@ pub fn advice_with(view: &View, times: &Times, name: &str) -> Option<String> {
         return is_not_running(vm, &fitting, &Wanted { vm: name, spec, other: None }, &anew);
     };
     let placement = placement?;
-    if runner.role == Role::Unprotected && spec.backups > 0 && placement.backup.is_none() {
+    if runner.role == Role::Unprotected && spec.standbys > 0 && placement.standby.is_none() {
         let wanted = Wanted { vm: name, spec, other: Some(&runner.host) };
-        let view = &Room::of(view, times).for_backup_of(view, name);
+        let view = &Room::of(view, times).for_standby_of(view, name);
         if let Err(reasons) = (Fitting { view, times }).choose(&wanted, None) {
-            return Some(format!("no host can be its backup: {reasons}"));
+            return Some(format!("no host can be its standby: {reasons}"));
         }
     }
     if let Some(wish) = &placement.wish {
-        return Some(format!("on its way to {}", list(std::iter::once(&wish.primary).chain(&wish.backup))));
+        return Some(format!("on its way to {}", list(std::iter::once(&wish.primary).chain(&wish.standby))));
     }
     placement.note.clone().or_else(|| unreachable(view, name)).or_else(|| pending(spec))
 }
@@ -117,7 +117,7 @@ pub fn advice_with(view: &View, times: &Times, name: &str) -> Option<String> {
 pub fn unreachable(view: &View, name: &str) -> Option<String> {
     let agents = view.hosts.values().filter_map(|host| host.record.as_ref());
     let lacks_lan = |agent: &Host| {
-        let vm = view.vms.get(name).filter(|vm| vm.sides.iter().any(|replica| replica.host == agent.name))?;
+        let vm = view.vms.get(name).filter(|vm| vm.replicas.iter().any(|replica| replica.host == agent.name))?;
         super::lan::check(agent, None, &vm.spec.as_ref()?.is).err()
     };
     let reason = |agent: &Host| lacks_lan(agent).or_else(|| agent.unreachable.get(name).cloned());
@@ -149,24 +149,24 @@ fn is_not_running(vm: &Vm, fitting: &Fitting, wanted: &Wanted, anew: &str) -> Op
         });
     }
     if booting || placement.map_or(held == 0, |placement| placement.boot == Some(held)) {
-        let backup = placement.and_then(|placement| placement.backup.as_ref());
+        let standby = placement.and_then(|placement| placement.standby.as_ref());
         let primary = placement.and_then(|placement| placement.primary.as_deref());
-        if primary.is_some() && (backup.is_some() || boots_alone(vm)) {
+        if primary.is_some() && (standby.is_some() || boots_alone(vm)) {
             return None;
         }
         let reasons = fitting.choose(&Wanted { other: primary, ..*wanted }, None).err()?;
         if primary.is_none() {
             return Some(format!("no host can boot it: {reasons}"));
         }
-        let remedies = remedies_for_first_backup(wanted.vm, wanted.spec);
-        return Some(format!("no host can be its first backup, for which it waits: {reasons}. {remedies}"));
+        let remedies = remedies_for_first_standby(wanted.vm, wanted.spec);
+        return Some(format!("no host can be its first standby, for which it waits: {reasons}. {remedies}"));
     }
     let failed =
         placement.filter(|it| it.restore.is_some()).and_then(|it| it.out.iter().rfind(|out| out.why == Why::Failed));
     let failure = failed.map(|out| format!("; {} has failed: {}", out.host, out.text)).unwrap_or_default();
     let cure = failed.and(placement).and_then(|placement| hosts_for_restore(fitting.view, placement));
     let cure = cure.map(|hosts| format!("; start {hosts}")).unwrap_or_default();
-    let asking = vm.sides.iter().filter(|replica| replica.role == Role::Waiting);
+    let asking = vm.replicas.iter().filter(|replica| replica.role == Role::Waiting);
     let asking: Vec<&String> = asking.map(|replica| &replica.host).collect();
     if !asking.is_empty() && placement.is_some_and(|placement| placement.restore.is_some()) {
         return Some(format!("{} restores it from its log{cure}{failure}", list(asking)));
@@ -215,7 +215,7 @@ mod tests {
     fn a_vm_that_cannot_fail_over_is_not_passed_over_in_silence() {
         let replica = Replica { host: "a".into(), role: Role::Primary, generation: 2, ..Replica::default() };
         let mut view = View::default();
-        view.vms.insert("vm".into(), Vm { sides: vec![replica], ..Vm::default() });
+        view.vms.insert("vm".into(), Vm { replicas: vec![replica], ..Vm::default() });
         assert!(advice(&view, "vm").is_some_and(|advice| advice.contains("its register is lost")));
         let claim = Claim { generation: 2, host: 1, host_name: "a".into(), shared_with: None, control: None };
         view.vms.get_mut("vm").expect("it is there").register = Some(claim);

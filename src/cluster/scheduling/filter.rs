@@ -29,7 +29,7 @@ pub enum PlacementError {
     NoAgent,
     /// The VM's other replica is there.
     #[error("the other host of the pair must be a different one")]
-    OtherSide,
+    OtherReplica,
     /// Too little memory is free.
     #[error("{free_mib} of {capacity_mib} MiB are free, {wanted_mib} are needed")]
     Capacity {
@@ -124,7 +124,7 @@ pub fn on_host<'a>(view: &'a View, host: &str) -> BTreeMap<&'a str, u64> {
     for (name, vm) in &view.vms {
         let placed =
             vm.placement.as_ref().is_some_and(|placement| placement.is.names(host) && placement.is.ended.is_none());
-        let replica = vm.sides.iter().find(|replica| replica.host == host);
+        let replica = vm.replicas.iter().find(|replica| replica.host == host);
         if placed || replica.is_some() {
             let reported = replica.and_then(|replica| replica.memory_mib);
             let wanted = vm.spec.as_ref().map(|spec| spec.is.memory_mib);
@@ -201,7 +201,7 @@ impl<'a> Fitting<'a> {
         let Some(known) = self.view.hosts.get(host) else { return Err(PlacementError::Unknown) };
         let Some(agent) = &known.record else { return Err(PlacementError::NoAgent) };
         if wanted.other == Some(host) {
-            return Err(PlacementError::OtherSide);
+            return Err(PlacementError::OtherReplica);
         }
         let there = on_host(self.view, host);
         let taken: u64 = there.iter().filter(|(vm, _)| **vm != wanted.vm).map(|(_, memory_mib)| memory_mib).sum();
@@ -265,13 +265,13 @@ impl<'a> Fitting<'a> {
         let fits = |partner: &&String| self.fits(&Wanted { other: Some(host), ..*wanted }, partner).is_ok();
         match wanted.other {
             Some(other) => Some(is_equal(other)),
-            None if wanted.spec.backups == 0 => Some(true),
+            None if wanted.spec.standbys == 0 => Some(true),
             None => self.view.hosts.keys().filter(fits).map(|partner| is_equal(partner)).max(),
         }
     }
 
     /// The best host. `named` is preferred if it is suitable. Otherwise these count, in this order: for a restore the
-    /// processor that wrote the log, a possible backup, a working uplink, speed, a sound disk, an equal partner, free
+    /// processor that wrote the log, a possible standby, a working uplink, speed, a sound disk, an equal partner, free
     /// memory.
     pub fn choose(&self, wanted: &Wanted, named: Option<&str>) -> Result<String, PlacementErrors> {
         if let Some(named) = named.filter(|named| self.fits(wanted, named).is_ok()) {
@@ -379,13 +379,13 @@ mod tests {
         let mut view = View::default();
         let host = Host { capacity_mib: 199, ..Host::default() };
         view.hosts.insert("a".into(), HostView { record: Some(host), ..HostView::default() });
-        let fits = |option: &str, backups| {
+        let fits = |option: &str, standbys| {
             let guest = Guest {
                 root: Some("/k".into()),
                 options: lockstep_spec::options::Options::parse(&[option.into()]).unwrap().into(),
                 ..Guest::default()
             };
-            let spec = VmSpec { guest: Some(guest), memory_mib: 100, backups, ..VmSpec::default() };
+            let spec = VmSpec { guest: Some(guest), memory_mib: 100, standbys, ..VmSpec::default() };
             Fitting { view: &view, times: &Times::default() }.fits(&Wanted { vm: "vm", spec: &spec, other: None }, "a")
         };
         assert_eq!([fits("--workdir=/", 1), fits("--kernel=/k", 0)], [Ok(()), Ok(())]);

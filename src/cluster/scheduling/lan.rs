@@ -107,7 +107,7 @@ pub fn obstacle(view: &View, spec: &VmSpec) -> Option<String> {
     let reasons =
         agents.iter().filter_map(|agent| Some(format!("{}: {}", agent.name, check(agent, best, spec).err()?)));
     let reasons = Vec::from_iter(reasons);
-    (!reasons.is_empty() && agents.len() - reasons.len() <= spec.backups as usize).then(|| reasons.join("; "))
+    (!reasons.is_empty() && agents.len() - reasons.len() <= spec.standbys as usize).then(|| reasons.join("; "))
 }
 
 #[cfg(test)]

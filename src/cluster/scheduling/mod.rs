@@ -8,7 +8,7 @@
 //! | `processors` | which processors can share a VM |
 //! | [`times`] | how long each state has lasted |
 //! | [`filter`] | which hosts are suitable for a VM, and which is the best |
-//! | `room` | keeps memory for the VMs that are to run again, at the cost of backups |
+//! | `room` | keeps memory for the VMs that are to run again, at the cost of standbys |
 //! | [`scheduler`] | chooses the hosts of each VM's replicas |
 //! | [`advice`] | tells the operator why a VM does not run as specified, by the same rules |
 

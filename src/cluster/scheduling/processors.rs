@@ -71,30 +71,30 @@ pub fn shared_cpu(view: &View, spec: &VmSpec, first: &Host) -> Option<Cpu> {
     let level = |agent| instruction_sets(agent).map(|cpu| cpu.level);
     // An image may need the level that equal hosts can give it.
     let keeps_level =
-        spec.backups == 0 || labelled(view, spec).any(|it| it.name != first.name && Kind::of(first).matches(it));
+        spec.standbys == 0 || labelled(view, spec).any(|it| it.name != first.name && Kind::of(first).matches(it));
     let is_possible =
         |agent| is_related(spec, first, agent) || can_mix(spec) && !(keeps_level && level(agent) < level(first));
     let mut agents = labelled(view, spec).filter(|agent| is_possible(*agent)).chain([first]);
     agents.try_fold(Cpu::HIGHEST, |shared, agent| Some(shared.shared_with(instruction_sets(agent)?)))
 }
 
-fn chosen_backup<'a>(view: &'a View, vm: &str) -> Option<&'a Host> {
-    view.hosts.get(view.vms.get(vm)?.placement.as_ref()?.is.backup.as_ref()?)?.record.as_ref()
+fn chosen_standby<'a>(view: &'a View, vm: &str) -> Option<&'a Host> {
+    view.hosts.get(view.vms.get(vm)?.placement.as_ref()?.is.standby.as_ref()?)?.record.as_ref()
 }
 
-/// [`shared_cpu`], but never more than the chosen backup has.
+/// [`shared_cpu`], but never more than the chosen standby has.
 pub fn boot_cpu(view: &View, vm: &str, spec: &VmSpec, first: &Host) -> Option<Cpu> {
     Some(
         shared_cpu(view, spec, first)?
-            .shared_with(chosen_backup(view, vm).and_then(instruction_sets).unwrap_or(Cpu::HIGHEST)),
+            .shared_with(chosen_standby(view, vm).and_then(instruction_sets).unwrap_or(Cpu::HIGHEST)),
     )
 }
 
-/// Whether the backup that was chosen for a VM can follow `first` only with `--any-cpu`.
+/// Whether the standby that was chosen for a VM can follow `first` only with `--any-cpu`.
 pub fn needs_any_cpu(view: &View, vm: &str, spec: &VmSpec, first: &Host) -> bool {
     let is_trusted =
         |it: &Host| Kind::of(first).matches(it) || spec.allow_other_cpu && cpus_match(&first.cpu, &it.cpu, true);
-    chosen_backup(view, vm).is_some_and(|backup| can_mix(spec) && !is_trusted(backup))
+    chosen_standby(view, vm).is_some_and(|standby| can_mix(spec) && !is_trusted(standby))
 }
 
 /// Whether a VM's possible hosts differ from this one.

@@ -2,7 +2,7 @@
 //! the agent's host, and how long each state has lasted.
 //!
 //! ```text
-//!                    ┌─ a host runs it ──► does the chosen backup protect it? ── no ──► choose another
+//!                    ┌─ a host runs it ──► does the chosen standby protect it? ── no ──► choose another
 //!  a VM's placement ─┤                     does another host run it now? does an operator want to move it?
 //!                    └─ no host runs it ─► has it never run? ──► choose where it boots
 //!                                          has every host lost it? ──► choose where it is restored from its log
@@ -41,7 +41,7 @@ const MAX_PLACEMENTS: usize = 8;
 pub enum Act {
     /// Write its placement.
     Place(Box<Place>),
-    /// Ask the replica at `control` to hand the VM over to its backup.
+    /// Ask the replica at `control` to hand the VM over to its standby.
     Switch {
         /// The VM.
         vm: String,
@@ -77,10 +77,10 @@ pub fn responsible<'a>(view: &'a View, vm: &Vm) -> Option<&'a str> {
     runs.or_else(|| view.hosts.keys().find(has_agent)).map(String::as_str)
 }
 
-/// Whether a VM's guest starts without a backup. Only a new VM waits for one that no host can be: nobody depends on it yet.
+/// Whether a VM's guest starts without a standby. Only a new VM waits for one that no host can be: nobody depends on it yet.
 pub fn boots_alone(vm: &Vm) -> bool {
     let Some((spec, placement)) = vm.spec.as_ref().zip(vm.placement.as_ref()) else { return false };
-    spec.is.backups == 0 || (placement.is.boot > Some(placement.is.created_after) && placement.is.backup.is_none())
+    spec.is.standbys == 0 || (placement.is.boot > Some(placement.is.created_after) && placement.is.standby.is_none())
 }
 
 /// The actions of the agent of host `me`: at most one for each VM, and first for those that do not run. Further ones
@@ -129,8 +129,8 @@ struct Case<'a> {
 }
 
 /// The VM's replica on a host.
-fn side_on<'a>(vm: &'a Vm, host: &str) -> Option<&'a Replica> {
-    vm.sides.iter().find(|replica| replica.host == host)
+fn replica_on<'a>(vm: &'a Vm, host: &str) -> Option<&'a Replica> {
+    vm.replicas.iter().find(|replica| replica.host == host)
 }
 
 impl<'a> Case<'a> {
@@ -145,7 +145,7 @@ impl<'a> Case<'a> {
 
     fn decide(mut self) -> Option<Act> {
         let switch = match self.vm.runner() {
-            // A backup has just gone live. Only its next record says whether the old primary protects it.
+            // A standby has just gone live. Only its next record says whether the old primary protects it.
             Some(replica) if replica.state == Phase::Live => None,
             Some(replica) => self.it_runs(replica),
             None => {
@@ -162,7 +162,7 @@ impl<'a> Case<'a> {
                 version,
             });
         }
-        let parts = |of: &Placement| (of.primary.clone(), of.backup.clone(), of.asked, of.boot, of.restore);
+        let parts = |of: &Placement| (of.primary.clone(), of.standby.clone(), of.asked, of.boot, of.restore);
         if parts(&self.next) != parts(&self.before) {
             self.next.number += 1;
         }
@@ -182,7 +182,7 @@ impl<'a> Case<'a> {
         self.fitting.view.agent(host)
     }
 
-    /// Decides for a VM that `replica` runs. Returns `replica` if it is to hand the VM over to its backup now.
+    /// Decides for a VM that `replica` runs. Returns `replica` if it is to hand the VM over to its standby now.
     fn it_runs(&mut self, replica: &'a Replica) -> Option<&'a Replica> {
         (self.next.ended, self.next.asked, self.next.restore) = (None, false, None);
         self.next.boot_error = None;
@@ -205,13 +205,13 @@ impl<'a> Case<'a> {
         }
     }
 
-    /// Gives up a backup whose room a VM needs to run. Returns whether that is the one which protects this VM.
+    /// Gives up a standby whose room a VM needs to run. Returns whether that is the one which protects this VM.
     fn gives_way(&mut self, protector: Option<&String>) -> bool {
         let Some(displaced) = self.room.displaced(self.name) else { return false };
         let is_displaced = |host: Option<&String>| host.is_some_and(|host| displaced.hosts.contains(host));
-        if is_displaced(protector) || is_displaced(self.next.backup.as_ref()) {
+        if is_displaced(protector) || is_displaced(self.next.standby.as_ref()) {
             // The reconciler will ask it to leave.
-            (self.next.backup, self.next.protected, self.next.leaving) = (None, false, None);
+            (self.next.standby, self.next.protected, self.next.leaving) = (None, false, None);
             self.give_up_wish(format!("`{}` needs the room", displaced.by));
         }
         is_displaced(protector)
@@ -222,31 +222,31 @@ impl<'a> Case<'a> {
         self.next.leaving.take_if(|leaving| *leaving == replica.host);
         if let Some(protector) = protector {
             // After a planned switch, or for a pair that an operator has started.
-            (self.next.backup, self.next.protected, self.next.leaving) = (Some(protector.clone()), true, None);
+            (self.next.standby, self.next.protected, self.next.leaving) = (Some(protector.clone()), true, None);
             return;
         }
         if let Some(before) = before {
             self.leave_out(&before, Why::Lost, "it ran the VM and was lost".into());
             self.give_up_wish(format!("{before} was lost"));
         }
-        // If another host was about to become the backup, it still is.
-        if self.next.backup.as_ref() == Some(&replica.host) {
-            (self.next.backup, self.next.protected) = (None, false);
+        // If another host was about to become the standby, it still is.
+        if self.next.standby.as_ref() == Some(&replica.host) {
+            (self.next.standby, self.next.protected) = (None, false);
         }
     }
 
     fn it_is_protected(&mut self, replica: &'a Replica, protector: String) -> Option<&'a Replica> {
-        match self.next.backup.clone() {
-            Some(backup) if backup == protector => {
+        match self.next.standby.clone() {
+            Some(standby) if standby == protector => {
                 (self.next.protected, self.next.leaving) = (true, None);
                 // Forget earlier failures of these two hosts: only failures in a row prolong an exclusion.
                 self.next.out.retain(|out| out.host != protector && out.host != replica.host);
             }
-            // The reconciler will ask the backup to leave.
-            None if self.spec.backups == 0 => return None,
-            None => (self.next.backup, self.next.protected) = (Some(protector.clone()), true),
+            // The reconciler will ask the standby to leave.
+            None if self.spec.standbys == 0 => return None,
+            None => (self.next.standby, self.next.protected) = (Some(protector.clone()), true),
             Some(successor) => match self.trouble(&successor, true) {
-                // The old backup protects the VM until the new one has joined.
+                // The old standby protects the VM until the new one has joined.
                 None => {
                     (self.next.leaving, self.next.protected) = (Some(protector), false);
                     return None;
@@ -254,20 +254,20 @@ impl<'a> Case<'a> {
                 Some((why, trouble)) => {
                     self.leave_out(&successor, why, trouble.clone());
                     self.give_up_wish(format!("{successor}: {trouble}"));
-                    (self.next.backup, self.next.protected) = (Some(protector.clone()), true);
+                    (self.next.standby, self.next.protected) = (Some(protector.clone()), true);
                     self.next.leaving = None;
                 }
             },
         }
-        if self.spec.backups == 0 {
-            (self.next.backup, self.next.protected, self.next.wish) = (None, false, None);
+        if self.spec.standbys == 0 {
+            (self.next.standby, self.next.protected, self.next.wish) = (None, false, None);
             return None;
         }
         if let Some(wish) = self.next.wish.clone() {
-            let wanted = if wish.primary == replica.host { wish.backup.as_ref() } else { Some(&wish.primary) };
+            let wanted = if wish.primary == replica.host { wish.standby.as_ref() } else { Some(&wish.primary) };
             match wanted {
                 Some(wanted) if *wanted == protector && wish.primary == protector => return Some(replica),
-                Some(wanted) if *wanted != protector => self.replace_backup(wanted, protector),
+                Some(wanted) if *wanted != protector => self.replace_standby(wanted, protector),
                 _ => (self.next.wish, self.next.note) = (None, None),
             }
             return None;
@@ -287,10 +287,10 @@ impl<'a> Case<'a> {
         if reached(&protector) {
             return Some(replica);
         }
-        // The backup's host does not reach the guest's clients. Look for a third one that does.
+        // The standby's host does not reach the guest's clients. Look for a third one that does.
         let question = Wanted { vm: self.name, spec: self.spec, other: Some(&replica.host) };
         if let Some(third) = self.choose(&question, None).filter(|third| reached(third)) {
-            self.replace_backup(&third, protector);
+            self.replace_standby(&third, protector);
         }
         None
     }
@@ -299,43 +299,43 @@ impl<'a> Case<'a> {
         super::lan::has_link(self.agent(host)?, self.spec)
     }
 
-    /// Whether the VM is to leave a host whose disk can block it, for a backup that has no such trouble.
+    /// Whether the VM is to leave a host whose disk can block it, for a standby that has no such trouble.
     fn escapes_broken_disk(&self, replica: &Replica, protector: &str) -> bool {
         self.can_run_on(protector) && self.fitting.times.has_better_disk(&replica.host, protector)
     }
 
-    /// Whether the VM would be served after a switch to its backup.
+    /// Whether the VM would be served after a switch to its standby.
     fn can_run_on(&self, protector: &str) -> bool {
-        // The guest would stand still for a backup that does not reach the arbiters, and so has no record.
-        let follows = side_on(self.vm, protector).is_some_and(|backup| backup.state == Phase::Following);
+        // The guest would stand still for a standby that does not reach the arbiters, and so has no record.
+        let follows = replica_on(self.vm, protector).is_some_and(|standby| standby.state == Phase::Following);
         let is_cut_off = self.spec.net.is_some() && self.agent(protector).is_some_and(|it| it.uplink == Some(false));
         follows && !is_cut_off && self.has_lan(protector) != Some(false)
     }
 
-    /// Takes the pair off a slow host or link. Returns `replica` if it is to hand the VM over to its backup.
+    /// Takes the pair off a slow host or link. Returns `replica` if it is to hand the VM over to its standby.
     fn escape_slow_host(&mut self, replica: &'a Replica, protector: String) -> Option<&'a Replica> {
-        let (own, backup) = (self.agent(&replica.host)?, self.agent(&protector)?);
-        match slow_hosts::remedy(own, backup)? {
-            Remedy::Switch => (self.can_run_on(&protector) && !super::sick_disk::is_broken(backup)).then_some(replica),
-            Remedy::OtherBackup => {
+        let (own, standby) = (self.agent(&replica.host)?, self.agent(&protector)?);
+        match slow_hosts::remedy(own, standby)? {
+            Remedy::Switch => (self.can_run_on(&protector) && !super::sick_disk::is_broken(standby)).then_some(replica),
+            Remedy::OtherStandby => {
                 let question = Wanted { vm: self.name, spec: self.spec, other: Some(&replica.host) };
                 let third = self.choose(&question, None)?;
                 if !slow_hosts::is_slow_for(own, self.agent(&third)?) && self.has_lan(&third) != Some(false) {
-                    self.replace_backup(&third, protector);
+                    self.replace_standby(&third, protector);
                 }
                 None
             }
         }
     }
 
-    /// Replaces the backup that protects the VM by the one that an operator wants.
-    fn replace_backup(&mut self, wanted: &str, protector: String) {
+    /// Replaces the standby that protects the VM by the one that an operator wants.
+    fn replace_standby(&mut self, wanted: &str, protector: String) {
         let other = self.next.primary.clone();
         let question = Wanted { vm: self.name, spec: self.spec, other: other.as_deref() };
         let fits = Fitting { view: &self.view_for(&question), ..self.fitting }.fits(&question, wanted);
         match fits {
             Ok(()) => {
-                self.next.backup = Some(wanted.into());
+                self.next.standby = Some(wanted.into());
                 (self.next.protected, self.next.leaving) = (false, Some(protector));
             }
             Err(reason) => self.give_up_wish(format!("{wanted}: {reason}")),
@@ -344,34 +344,34 @@ impl<'a> Case<'a> {
 
     fn it_is_unprotected(&mut self, replica: &Replica) {
         if self.next.protected
-            && let Some(backup) = self.next.backup.take()
+            && let Some(standby) = self.next.standby.take()
         {
-            self.leave_out(&backup, Why::Lost, "it was the VM's backup and was lost".into());
-            self.give_up_wish(format!("{backup} was lost"));
+            self.leave_out(&standby, Why::Lost, "it was the VM's standby and was lost".into());
+            self.give_up_wish(format!("{standby} was lost"));
         }
         (self.next.protected, self.next.leaving) = (false, None);
-        if let Some(backup) = self.next.backup.clone()
-            && let Some((why, trouble)) = self.trouble(&backup, true)
+        if let Some(standby) = self.next.standby.clone()
+            && let Some((why, trouble)) = self.trouble(&standby, true)
         {
-            self.leave_out(&backup, why, trouble.clone());
-            self.give_up_wish(format!("{backup}: {trouble}"));
-            self.next.backup = None;
+            self.leave_out(&standby, why, trouble.clone());
+            self.give_up_wish(format!("{standby}: {trouble}"));
+            self.next.standby = None;
         }
-        if self.spec.backups == 0 {
-            (self.next.backup, self.next.wish) = (None, None);
-        } else if self.next.backup.is_none() {
+        if self.spec.standbys == 0 {
+            (self.next.standby, self.next.wish) = (None, None);
+        } else if self.next.standby.is_none() {
             let wish = self.next.wish.clone();
             let named =
-                wish.and_then(|wish| if wish.primary == replica.host { wish.backup } else { Some(wish.primary) });
-            self.choose_backup(named.as_deref());
+                wish.and_then(|wish| if wish.primary == replica.host { wish.standby } else { Some(wish.primary) });
+            self.choose_standby(named.as_deref());
         }
     }
 
-    fn choose_backup(&mut self, named: Option<&str>) {
+    fn choose_standby(&mut self, named: Option<&str>) {
         let other = self.next.primary.clone();
         let question = Wanted { vm: self.name, spec: self.spec, other: other.as_deref() };
         let chosen = self.choose(&question, named);
-        self.next.backup = chosen;
+        self.next.standby = chosen;
     }
 
     /// The best host. Takes the hosts into account that this decision has just excluded, which are not in the view yet.
@@ -385,10 +385,10 @@ impl<'a> Case<'a> {
         Fitting { view: &view, ..self.fitting }.choose(question, named).ok()
     }
 
-    /// A backup gets only the room that no VM needs to run.
+    /// A standby gets only the room that no VM needs to run.
     fn view_for(&self, question: &Wanted) -> Cow<'a, View> {
         match question.other {
-            Some(_) => self.room.for_backup_of(self.fitting.view, self.name),
+            Some(_) => self.room.for_standby_of(self.fitting.view, self.name),
             None => Cow::Borrowed(self.fitting.view),
         }
     }
@@ -403,7 +403,7 @@ impl<'a> Case<'a> {
         if let Some(failure) = self.failure(host) {
             return Some((Why::Failed, failure));
         }
-        if self.fitting.times.is_gone(host) && side_on(self.vm, host).is_none() {
+        if self.fitting.times.is_gone(host) && replica_on(self.vm, host).is_none() {
             return Some((Why::Lost, "its agent is gone".into()));
         }
         (deadline && self.fitting.times.is_late(self.name)).then(|| (Why::Failed, "it did not start in time".into()))
@@ -425,7 +425,7 @@ impl<'a> Case<'a> {
 
     fn give_up_wish(&mut self, why: String) {
         if let Some(wish) = self.next.wish.take() {
-            let wanted: Vec<String> = std::iter::once(wish.primary).chain(wish.backup).collect();
+            let wanted: Vec<String> = std::iter::once(wish.primary).chain(wish.standby).collect();
             self.next.note = Some(format!("not moved to {}: {why}", wanted.join(", ")));
         }
     }
@@ -450,7 +450,7 @@ impl<'a> Case<'a> {
             return self.it_is_to_boot(booting);
         }
         // A replica is asking the arbiter whether it may run the VM, or is replaying the log.
-        if self.vm.sides.iter().any(|replica| replica.role == Role::Waiting) {
+        if self.vm.replicas.iter().any(|replica| replica.role == Role::Waiting) {
             return;
         }
         if let Some(GuestEnd { text, crashed, exited, .. }) = self.its_end() {
@@ -468,7 +468,7 @@ impl<'a> Case<'a> {
 
     /// Boots a guest that has ended again, if its owner wants that.
     fn it_has_ended(&mut self, held: u64) {
-        // A backup may still win a generation, to send the guest's last outputs.
+        // A standby may still win a generation, to send the guest's last outputs.
         if !self.before.is_to_restart(self.spec) || is_somewhere(self.vm) {
             return;
         }
@@ -535,7 +535,7 @@ impl<'a> Case<'a> {
         }
         self.next.crashes = self.before.crashes.saturating_add(1);
         self.next.restarts = self.before.restarts.saturating_add(1);
-        (self.next.boot, self.next.primary, self.next.backup) = (Some(held), None, None);
+        (self.next.boot, self.next.primary, self.next.standby) = (Some(held), None, None);
         (self.next.protected, self.next.leaving, self.next.restore) = (false, None, None);
         self.it_is_to_boot(false);
     }
@@ -550,7 +550,7 @@ impl<'a> Case<'a> {
                 self.leave_out(&host, Why::Failed, text);
             }
             self.note_lost_holder();
-            (self.next.primary, self.next.backup) = (None, None);
+            (self.next.primary, self.next.standby) = (None, None);
             (self.next.protected, self.next.leaving) = (false, None);
             self.give_up_wish("all its hosts were lost".into());
         } else if let Some(primary) = self.next.primary.clone()
@@ -599,25 +599,25 @@ impl<'a> Case<'a> {
                     self.next = self.before.clone();
                 } else {
                     // The exclusion must be written, because the time until the next attempt counts from then.
-                    (self.next.backup, self.next.boot_error) = (None, error);
+                    (self.next.standby, self.next.boot_error) = (None, error);
                 }
                 return;
             }
             self.next.boot_error = None;
-            self.next.backup.take_if(|backup| Some(&*backup) == self.next.primary.as_ref());
+            self.next.standby.take_if(|standby| Some(&*standby) == self.next.primary.as_ref());
         }
-        if self.spec.backups == 0 {
-            self.next.backup = None;
+        if self.spec.standbys == 0 {
+            self.next.standby = None;
             return;
         }
-        if let Some(backup) = self.next.backup.clone()
-            && let Some((why, trouble)) = self.trouble(&backup, booting)
+        if let Some(standby) = self.next.standby.clone()
+            && let Some((why, trouble)) = self.trouble(&standby, booting)
         {
-            self.leave_out(&backup, why, trouble);
-            self.next.backup = None;
+            self.leave_out(&standby, why, trouble);
+            self.next.standby = None;
         }
-        if self.next.backup.is_none() {
-            self.choose_backup(self.spec.backup.as_deref());
+        if self.next.standby.is_none() {
+            self.choose_standby(self.spec.standby.as_deref());
         }
     }
 
@@ -633,7 +633,7 @@ impl<'a> Case<'a> {
     /// Whether no host can continue the guest. A silent one that the placement has given up is not awaited: it would have
     /// to win the next generation, like the boot or the restore, and only one of them can.
     fn nobody_has_it(&mut self) -> bool {
-        let is_heard = |host: &&String| self.agent(host).is_some() || side_on(self.vm, host).is_some();
+        let is_heard = |host: &&String| self.agent(host).is_some() || replica_on(self.vm, host).is_some();
         let out = self.before.out.iter().map(|out| &out.host).filter(is_heard);
         let others = out.chain(self.vm.register.as_ref().map(|claim| &claim.host_name)).cloned().collect();
         self.none_has_it(others)
@@ -647,7 +647,7 @@ impl<'a> Case<'a> {
         }
         let without = |host: &String| {
             let answer = self.agent(host).and_then(|agent| agent.without.get(self.name));
-            answer == Some(&self.before.number) && side_on(self.vm, host).is_none()
+            answer == Some(&self.before.number) && replica_on(self.vm, host).is_none()
         };
         self.before.hosts().chain(&others).all(without)
     }

@@ -37,16 +37,16 @@ pub(super) fn is_slow_for(host: &Host, other: &Host) -> bool {
 /// What a pair does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Remedy {
-    /// The backup moves to another host, if one is better.
-    OtherBackup,
-    /// The VM moves to its backup. The slow host is then replaced as a backup.
+    /// The standby moves to another host, if one is better.
+    OtherStandby,
+    /// The VM moves to its standby. The slow host is then replaced as a standby.
     Switch,
 }
 
 /// The remedy for a pair on these hosts. Only the primary's label counts, since the two agents write at different times.
-pub(super) fn remedy(primary: &Host, backup: &Host) -> Option<Remedy> {
-    if is_slow_for(primary, backup) {
-        return Some(Remedy::OtherBackup);
+pub(super) fn remedy(primary: &Host, standby: &Host) -> Option<Remedy> {
+    if is_slow_for(primary, standby) {
+        return Some(Remedy::OtherStandby);
     }
     is_slow_for(primary, primary).then_some(Remedy::Switch)
 }
@@ -83,7 +83,7 @@ mod tests {
             view.hosts.insert(name, HostView { record, ..HostView::default() });
         }
         let roles = [("1", "2", Role::Primary, Phase::Protected), ("2", "1", Role::Backup, Phase::Following)];
-        let sides = roles.map(|(host, peer, role, state)| Replica {
+        let replicas = roles.map(|(host, peer, role, state)| Replica {
             host: host.into(),
             peer: Some(peer.into()),
             role,
@@ -91,15 +91,16 @@ mod tests {
             generation: 1,
             ..Replica::default()
         });
-        let (primary, backup) = (Some("1".into()), Some("2".into()));
+        let (primary, standby) = (Some("1".into()), Some("2".into()));
         let placement =
-            Versioned { is: Placement { primary, backup, protected: true, ..Placement::default() }, version: 0 };
-        let spec = Some(Versioned { is: VmSpec { backups: 1, ..VmSpec::default() }, version: 0 });
-        view.vms.insert("vm".into(), Vm { spec, placement: Some(placement), sides: sides.into(), ..Vm::default() });
+            Versioned { is: Placement { primary, standby, protected: true, ..Placement::default() }, version: 0 };
+        let spec = Some(Versioned { is: VmSpec { standbys: 1, ..VmSpec::default() }, version: 0 });
+        view.vms
+            .insert("vm".into(), Vm { spec, placement: Some(placement), replicas: replicas.into(), ..Vm::default() });
         match &decide(&view, "1", &Times::default())[..] {
             [] => "stays".into(),
             [Act::Switch { .. }] => "switches".into(),
-            [Act::Place(place)] => format!("backup {}", place.placement.backup.as_ref().unwrap()),
+            [Act::Place(place)] => format!("standby {}", place.placement.standby.as_ref().unwrap()),
             acts => panic!("{acts:?}"),
         }
     }
@@ -107,7 +108,7 @@ mod tests {
     #[test]
     fn a_pair_leaves_a_slow_host_or_link_and_its_primary_moves_only_if_it_is_the_slow_one() {
         let late = |blames: &[_]| outcome(blames, Symptom::LateAnswers { ms: 500 });
-        assert_eq!([late(&[(1, 2), (3, 2)]), late(&[(1, 2), (2, 1)])], ["backup 3"; 2]);
+        assert_eq!([late(&[(1, 2), (3, 2)]), late(&[(1, 2), (2, 1)])], ["standby 3"; 2]);
         assert_eq!(late(&[(2, 1), (3, 1)]), "switches");
         assert_eq!([late(&[(1, 3), (2, 3)]), late(&[(1, 2)]), late(&[(1, 2), (3, 2), (1, 3), (2, 3)])], ["stays"; 3]);
         assert_eq!(outcome(&[(1, 2), (3, 2)], Symptom::SlowDisk { ms: 500 }), "stays");

@@ -14,14 +14,14 @@ use crate::records::{Host, Replica};
 use crate::state::{Condition, View, Vm};
 
 /// Time limit for a chosen host to begin a transfer (or, if the guest is to boot, for its replica to be ready).
-pub(crate) const PATIENCE_NS: u64 = 3_000_000_000;
+pub(crate) const TIMEOUT_NS: u64 = 3_000_000_000;
 
 /// What each MiB of a stock kernel and its initrd adds to that. The primary that boots them reads them first, perhaps
 /// from a slow disk.
-const PATIENCE_PER_MIB_NS: u64 = 30_000_000;
+const TIMEOUT_PER_MIB_NS: u64 = 30_000_000;
 
 /// What each MiB of a large root image adds. Every replica reads its image first, and its host may have to fetch that.
-const IMAGE_PATIENCE_PER_MIB_NS: u64 = 20_000_000;
+const IMAGE_TIMEOUT_PER_MIB_NS: u64 = 20_000_000;
 const LARGE_IMAGE_MIB: u64 = 256;
 
 /// How many transfers to a host may fail.
@@ -38,8 +38,8 @@ pub(crate) const RETRY_NS: u64 = 3_000_000_000;
 /// The most doublings of [`RETRY_NS`].
 pub(crate) const RETRY_DOUBLINGS: u32 = 4;
 
-/// How long no host must have a VM before it is restored from its log, in addition to the time after which a backup
-/// suspects its primary. A backup that takes over is done earlier.
+/// How long no host must have a VM before it is restored from its log, in addition to the time after which a standby
+/// suspects its primary. A standby that takes over is done earlier.
 pub(crate) const LOST_NS: u64 = 3_000_000_000;
 
 /// How long a host's uplink must be down before a guest is moved away.
@@ -77,22 +77,22 @@ struct Placed {
     number: u64,
     /// When it last made progress.
     since_ns: u64,
-    /// The stage at the last look.
+    /// The stage at the last poll.
     stage: Stage,
     failed_transfers: u32,
     /// The time limit for the next progress.
-    patience_ns: u64,
+    timeout_ns: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// The VM has no primary yet, or its primary runs and the chosen backup has not begun to join.
+    /// The VM has no primary yet, or its primary runs and the chosen standby has not begun to join.
     Bare,
     /// No replica runs the VM, and one asks the arbiter whether it may.
     Asking,
-    /// A primary waits for its first backup.
+    /// A primary waits for its first standby.
     Booting,
-    /// The VM's state is being sent to a backup.
+    /// The VM's state is being sent to a standby.
     Transferring,
     /// Nothing is pending.
     Settled,
@@ -108,7 +108,7 @@ pub struct Times {
     absent: BTreeMap<String, u64>,
     /// VMs that no host has.
     lost: BTreeMap<String, u64>,
-    /// The generation of each VM at the last look.
+    /// The generation of each VM at the last poll.
     generations: BTreeMap<String, u64>,
     /// The kind of host that has run each VM last. Its record is gone when a restore needs it.
     runners: BTreeMap<String, Kind>,
@@ -127,16 +127,16 @@ pub struct Times {
     leaving: BTreeMap<(String, u32), u64>,
 }
 
-/// Whether a VM's first primary waits for its backup, and the guest has not started yet.
+/// Whether a VM's first primary waits for its standby, and the guest has not started yet.
 pub fn boots(vm: &Vm) -> bool {
     let primary = vm.placement.as_ref().and_then(|placement| placement.is.primary.as_ref());
     let waits = |replica: &Replica| matches!(replica.state, Phase::Waiting | Phase::Claiming | Phase::Preparing);
-    vm.sides.iter().any(|replica| Some(&replica.host) == primary && replica.role == Role::Waiting && waits(replica))
+    vm.replicas.iter().any(|replica| Some(&replica.host) == primary && replica.role == Role::Waiting && waits(replica))
 }
 
 /// Whether a replica of the VM is listed that runs it, or could take it over.
 pub fn is_somewhere(vm: &Vm) -> bool {
-    vm.sides.iter().any(|replica| match replica.role {
+    vm.replicas.iter().any(|replica| match replica.role {
         Role::Primary | Role::Unprotected => !vm.is_over(replica),
         Role::Backup => replica.state != Phase::Connecting,
         Role::Waiting => true,
@@ -149,10 +149,11 @@ pub fn is_starting(view: &View, name: &str) -> bool {
     let Some((vm, placement)) = view.vms.get(name).and_then(|vm| Some((vm, &vm.placement.as_ref()?.is))) else {
         return false;
     };
-    let awaited = if vm.runner().is_some() || boots(vm) { &placement.backup } else { &placement.primary };
+    let awaited = if vm.runner().is_some() || boots(vm) { &placement.standby } else { &placement.primary };
     awaited.as_ref().is_some_and(|host| {
-        // Such a backup has nothing left to do but reach its primary, and the link may be broken.
-        let is_connecting = vm.sides.iter().any(|replica| replica.host == *host && replica.state == Phase::Connecting);
+        // Such a standby has nothing left to do but reach its primary, and the link may be broken.
+        let is_connecting =
+            vm.replicas.iter().any(|replica| replica.host == *host && replica.state == Phase::Connecting);
         !is_connecting && view.agent(host).is_some_and(|agent| agent.starting.contains(name))
     })
 }
@@ -160,27 +161,27 @@ pub fn is_starting(view: &View, name: &str) -> bool {
 /// Whether a process of a VM may run without a record: one of its hosts lists the process, or has no agent to ask.
 fn may_be_unlisted(view: &View, name: &str) -> bool {
     let placement = view.vms.get(name).and_then(|vm| vm.placement.as_ref());
-    let may_have_it = |host: &String| view.agent(host).is_none_or(|agent| agent.sides.iter().any(|vm| vm == name));
+    let may_have_it = |host: &String| view.agent(host).is_none_or(|agent| agent.replicas.iter().any(|vm| vm == name));
     placement.is_some_and(|placement| placement.is.hosts().any(may_have_it))
 }
 
 /// Whether a replica may be saving a recording. Its agent learns how the guest has ended only after that.
 fn may_be_saving(vm: &Vm) -> bool {
     vm.spec.as_ref().is_some_and(|spec| spec.is.keep.is_some())
-        && vm.sides.iter().any(|replica| replica.role == Role::Retired)
+        && vm.replicas.iter().any(|replica| replica.role == Role::Retired)
 }
 
-fn patience_ns(vm: &Vm) -> u64 {
+fn timeout_ns(vm: &Vm) -> u64 {
     let specified = vm.spec.as_ref().and_then(|spec| Some(spec.is.guest.as_ref()?.image.as_ref()?.id));
     let mib = specified.or_else(|| vm.runner()?.image).map_or(0, |image| image.bytes >> 20);
-    mib.saturating_sub(LARGE_IMAGE_MIB).saturating_mul(IMAGE_PATIENCE_PER_MIB_NS).saturating_add(PATIENCE_NS)
+    mib.saturating_sub(LARGE_IMAGE_MIB).saturating_mul(IMAGE_TIMEOUT_PER_MIB_NS).saturating_add(TIMEOUT_NS)
 }
 
-fn boot_patience_ns(vm: &Vm) -> u64 {
+fn boot_timeout_ns(vm: &Vm) -> u64 {
     let guest = vm.spec.as_ref().and_then(|spec| spec.is.guest.as_ref());
     let stock = guest.filter(|guest| guest.is_stock());
     let bytes = stock.and_then(|guest| guest.image.as_ref()).map_or(0, |image| image.id.bytes.min(MAX_FILE_BYTES));
-    patience_ns(vm).max(PATIENCE_NS + (bytes >> 20) * PATIENCE_PER_MIB_NS)
+    timeout_ns(vm).max(TIMEOUT_NS + (bytes >> 20) * TIMEOUT_PER_MIB_NS)
 }
 
 /// Doubles a time limit with each failure of a chosen host. Otherwise hosts that are only slow would never succeed.
@@ -190,11 +191,11 @@ fn backed_off(limit_ns: u64, placement: &Placement) -> u64 {
 }
 
 fn stage(vm: &Vm) -> Stage {
-    let backup = vm.placement.as_ref().and_then(|placement| placement.is.backup.as_ref());
+    let standby = vm.placement.as_ref().and_then(|placement| placement.is.standby.as_ref());
     let protector = || vm.runner().and_then(|replica| replica.peer.as_ref());
     match vm.condition() {
-        // The old backup protects the VM until the new one has joined.
-        Condition::Protected if backup.is_some() && backup != protector() => Stage::Bare,
+        // The old standby protects the VM until the new one has joined.
+        Condition::Protected if standby.is_some() && standby != protector() => Stage::Bare,
         Condition::Protected => Stage::Settled,
         Condition::Joining => Stage::Transferring,
         Condition::Unprotected => Stage::Bare,
@@ -207,7 +208,7 @@ fn stage(vm: &Vm) -> Stage {
 
 impl Times {
     /// Updates the times from a view, at `now_ns` on the caller's clock.
-    pub fn look(&mut self, now_ns: u64, view: &View) {
+    pub fn poll(&mut self, now_ns: u64, view: &View) {
         self.now_ns = now_ns;
         self.placed.retain(|vm, _| view.vms.get(vm).is_some_and(|vm| vm.placement.is_some()));
         let mut out = BTreeMap::new();
@@ -219,7 +220,7 @@ impl Times {
                 since_ns: now_ns,
                 stage,
                 failed_transfers: 0,
-                patience_ns: backed_off(boot_patience_ns(vm), placement),
+                timeout_ns: backed_off(boot_timeout_ns(vm), placement),
             };
             let placed = self.placed.entry(name.clone()).or_insert_with(fresh);
             if placed.number != placement.number {
@@ -233,7 +234,7 @@ impl Times {
             }
             placed.stage = stage;
             if vm.runner().is_some() {
-                placed.patience_ns = backed_off(patience_ns(vm), placement);
+                placed.timeout_ns = backed_off(timeout_ns(vm), placement);
             }
             for entry in &placement.out {
                 let key = (name.clone(), entry.host.clone());
@@ -294,7 +295,7 @@ impl Times {
     }
 
     /// Updates the times of the replicas on this host that are to leave.
-    pub fn look_at_leaving(&mut self, leaving: impl IntoIterator<Item = (String, u32)>) {
+    pub fn observe_leaving(&mut self, leaving: impl IntoIterator<Item = (String, u32)>) {
         self.leaving = kept(&self.leaving, leaving.into_iter().collect(), self.now_ns);
     }
 
@@ -335,7 +336,7 @@ impl Times {
     pub(crate) fn is_late(&self, vm: &str) -> bool {
         self.placed.get(vm).is_some_and(|placed| {
             placed.failed_transfers >= MAX_FAILED_TRANSFERS
-                || (placed.stage != Stage::Settled && self.long(Some(&placed.since_ns), placed.patience_ns))
+                || (placed.stage != Stage::Settled && self.long(Some(&placed.since_ns), placed.timeout_ns))
         })
     }
 
@@ -410,9 +411,9 @@ mod tests {
     fn a_silent_replica_is_asked_again_until_it_answers() {
         let (mut view, mut times) = (View::default(), Times::default());
         let runner = Replica { role: Role::Primary, generation: 1, ..Replica::default() };
-        view.vms.insert("vm".into(), Vm { sides: vec![runner.clone()], ..Vm::default() });
+        view.vms.insert("vm".into(), Vm { replicas: vec![runner.clone()], ..Vm::default() });
         let asks = [0, 1, 10, 11, 99].map(|seconds| {
-            times.look(seconds * 1_000_000_000, &view);
+            times.poll(seconds * 1_000_000_000, &view);
             times.note_needs(BTreeMap::from_iter((seconds > 10).then(|| ("vm".into(), PairStatus::default()))));
             times.begins_to_ask("vm", &runner)
         });
@@ -434,7 +435,7 @@ mod tests {
             let (mut view, mut times) = (View::default(), Times::default());
             view.vms.insert("vm".into(), Vm { spec, placement: Some(Versioned::default()), ..Vm::default() });
             let late = [0, 10, 20].map(|seconds| {
-                times.look(seconds * 1_000_000_000, &view);
+                times.poll(seconds * 1_000_000_000, &view);
                 times.is_late("vm")
             });
             assert_eq!(late, [false, is_late_after_10_s, true], "{option}");

@@ -9,7 +9,7 @@ use lockstep_spec::address::OpenPorts;
 use lockstep_spec::options::Options;
 use tokio::time::{sleep, timeout};
 
-use super::replica_status::REPLICA_PATIENCE;
+use super::replica_status::REPLICA_TIMEOUT;
 use super::{View, Vm};
 
 /// How long a command waits for a lease.
@@ -47,14 +47,14 @@ pub async fn announce(name: &str, vm: &Vm) -> std::io::Result<()> {
     let Some(address) = &options.vm.address else { return Ok(()) };
     let lease = async {
         loop {
-            match of(vm, REPLICA_PATIENCE).await {
+            match of(vm, REPLICA_TIMEOUT).await {
                 Some(ip) => return ip,
                 None => sleep(POLL_INTERVAL).await,
             }
         }
     };
     let caution = if address.is_routed { "" } else { "; the hosts' firewalls do not apply there" };
-    let open = format!("with {} open{caution}", open_ports(&options));
+    let open = format!("with {} open{caution}", open_ports(options));
     match timeout(LEASE_TIMEOUT, lease).await {
         Ok(ip) => print(&format!("{name}: at {ip}, {open}\n"))?,
         Err(_) => note!("warning: `{name}` has no lease yet, and waits up to 5 minutes for an address, {open}"),

@@ -13,11 +13,11 @@ use lockstep_os::task;
 use tokio::sync::watch;
 
 use super::View;
-use super::reader::{self, look_through};
+use super::reader::{self, read_current_over};
 use super::watcher::Following;
 
 /// Time between two reads of a register that does not report its changes.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The console ports of a machine's hosts, now and after each change.
 pub type Consoles = watch::Receiver<Vec<String>>;
@@ -25,7 +25,7 @@ pub type Consoles = watch::Receiver<Vec<String>>;
 /// Finds the VM `name` at the arbiter `uri`. If an ensemble has none, it may be a VM of `run` on this host.
 pub async fn follow(name: &str, uri: &ArbiterUri) -> anyhow::Result<Consoles> {
     if let (ArbiterUri::ZooKeeper(_), Some(address)) = (uri, local_vms::find(name).transpose())
-        && !reader::look(uri).await?.vms.contains_key(name)
+        && !reader::read_current(uri).await?.vms.contains_key(name)
     {
         return Ok(watch::channel(vec![address?]).1);
     }
@@ -36,7 +36,7 @@ pub async fn follow(name: &str, uri: &ArbiterUri) -> anyhow::Result<Consoles> {
 pub async fn follow_registered(name: &str, uri: &ArbiterUri) -> anyhow::Result<Consoles> {
     if let ArbiterUri::ZooKeeper(_) = uri {
         let sessions = reader::open(uri)?;
-        let view = look_through(&sessions).await?;
+        let view = read_current_over(&sessions).await?;
         ensure!(view.vms.contains_key(name), "there is no VM `{name}` in {uri} (lockstep vms)");
         let (sender, consoles) = watch::channel(consoles_in(&view, name));
         ensure!(!consoles.borrow().is_empty(), "no host runs `{name}` (lockstep vms)");
@@ -56,7 +56,7 @@ pub async fn follow_registered(name: &str, uri: &ArbiterUri) -> anyhow::Result<C
 
 /// Console ports of a VM's hosts. The host that runs it comes first.
 fn consoles_in(view: &View, name: &str) -> Vec<String> {
-    view.vms.get(name).into_iter().flat_map(|vm| &vm.sides).map(|replica| replica.control.clone()).collect()
+    view.vms.get(name).into_iter().flat_map(|vm| &vm.replicas).map(|replica| replica.control.clone()).collect()
 }
 
 /// Publishes a changed list. An empty list is ignored, because the last known host may be the first to come back.
@@ -83,7 +83,7 @@ async fn follow_the_view(sessions: Arc<Sessions>, name: String, sender: watch::S
 
 fn follow_the_register(arbiter: &Arc<dyn Arbiter>, name: &str, sender: &watch::Sender<Vec<String>>) {
     while !sender.is_closed() {
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
         let held = arbiter.read(name).ok().flatten();
         send_if_new(sender, held.and_then(|claim| claim.control).into_iter().collect());
     }

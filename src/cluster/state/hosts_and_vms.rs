@@ -73,7 +73,7 @@ pub struct Vm {
     /// The hosts of its replicas, as the agents have agreed.
     pub placement: Option<Versioned<Placement>>,
     /// Its replicas. The one that runs the VM is first.
-    pub sides: Vec<Replica>,
+    pub replicas: Vec<Replica>,
 }
 
 /// The condition of a VM.
@@ -82,11 +82,11 @@ pub struct Vm {
 pub enum Condition {
     /// No host runs it.
     Down,
-    /// Its replicas wait: for a backup before the first start, or for the arbiter.
+    /// Its replicas wait: for a standby before the first start, or for the arbiter.
     Waiting,
     /// It runs, and would be lost with its host.
     Unprotected,
-    /// It runs, and its state is being sent to a backup.
+    /// It runs, and its state is being sent to a standby.
     Joining,
     /// It runs, and would survive the loss of its host.
     Protected,
@@ -132,7 +132,7 @@ impl Vm {
         self.placement.as_ref().map(|placement| &placement.is).map_or(self.generation() == 0, |it| {
             // A primary uses the permission up before its guest starts.
             let waits =
-                self.sides.iter().any(|it| matches!(it.state, Phase::Waiting | Phase::Claiming | Phase::Preparing));
+                self.replicas.iter().any(|it| matches!(it.state, Phase::Waiting | Phase::Claiming | Phase::Preparing));
             it.is_to_restart(&spec.is) || (it.ended.is_none() && (waits || it.boot == Some(self.generation())))
         })
     }
@@ -141,12 +141,12 @@ impl Vm {
     pub fn is_lost_for_good(&self) -> bool {
         let Some((spec, placement)) = self.spec.as_ref().zip(self.placement.as_ref()) else { return false };
         let is_lost = placement.is.lost == Some(self.generation()) && placement.is.boot != placement.is.lost;
-        is_lost && self.sides.is_empty() && !self.has_ended() && spec.is.log.is_none() && !spec.is.restarts()
+        is_lost && self.replicas.is_empty() && !self.has_ended() && spec.is.log.is_none() && !spec.is.restarts()
     }
 
     /// The newest generation in the register and in all records.
     pub fn generation(&self) -> u64 {
-        let told = self.sides.iter().map(|replica| replica.generation).max().unwrap_or(0);
+        let told = self.replicas.iter().map(|replica| replica.generation).max().unwrap_or(0);
         told.max(self.register.as_ref().map_or(0, |claim| claim.generation))
     }
 
@@ -158,19 +158,19 @@ impl Vm {
 
     /// The replica that runs the VM.
     pub fn runner(&self) -> Option<&Replica> {
-        self.sides.iter().find(|replica| runs(replica) && !self.is_over(replica))
+        self.replicas.iter().find(|replica| runs(replica) && !self.is_over(replica))
     }
 
     /// The replicas that protect the VM, or are joining.
-    pub fn backups(&self) -> impl Iterator<Item = &Replica> {
-        self.sides.iter().filter(|replica| replica.role == Role::Backup && !self.is_replaced(replica))
+    pub fn standbys(&self) -> impl Iterator<Item = &Replica> {
+        self.replicas.iter().filter(|replica| replica.role == Role::Backup && !self.is_replaced(replica))
     }
 
-    /// Whether another backup protects the VM, in a later generation. The record of a dead one remains for a while.
-    fn is_replaced(&self, backup: &Replica) -> bool {
+    /// Whether another standby protects the VM, in a later generation. The record of a dead one remains for a while.
+    fn is_replaced(&self, standby: &Replica) -> bool {
         self.runner().is_some_and(|runner| {
-            let has_other = runner.peer.as_ref().is_some_and(|peer| *peer != backup.host);
-            runner.role == Role::Primary && has_other && (1..runner.generation).contains(&backup.generation)
+            let has_other = runner.peer.as_ref().is_some_and(|peer| *peer != standby.host);
+            runner.role == Role::Primary && has_other && (1..runner.generation).contains(&standby.generation)
         })
     }
 
@@ -179,7 +179,7 @@ impl Vm {
         self.runner()?.volume.as_ref().filter(|volume| volume.is_degraded())
     }
 
-    /// Whether it has its backup, but its disk lacks copies. The agents have nothing to do then, so this is no
+    /// Whether it has its standby, but its disk lacks copies. The agents have nothing to do then, so this is no
     /// [`Condition`]. People are told instead of "protected".
     pub(crate) fn is_degraded(&self) -> bool {
         self.condition() == Condition::Protected && self.degraded_volume().is_some()
@@ -196,7 +196,7 @@ impl Vm {
             Some(replica) if replica.role == Role::Primary => Condition::Protected,
             Some(replica) if matches!(replica.state, Phase::Transferring | Phase::Joining) => Condition::Joining,
             Some(_) => Condition::Unprotected,
-            None if self.sides.iter().any(|replica| replica.role == Role::Waiting) => Condition::Waiting,
+            None if self.replicas.iter().any(|replica| replica.role == Role::Waiting) => Condition::Waiting,
             None => Condition::Down,
         }
     }
@@ -283,10 +283,11 @@ impl View {
                 None => {}
             }
             vm.placement = view.versioned(tree, paths.placement(&name));
-            let sides = paths.sides(&name);
-            let read =
-                tree.below(&sides).filter_map(|(node, held)| view.document(format!("{sides}/{node}"), &held.data));
-            vm.sides = read.collect();
+            let replicas = paths.replicas(&name);
+            let read = tree
+                .below(&replicas)
+                .filter_map(|(node, held)| view.document(format!("{replicas}/{node}"), &held.data));
+            vm.replicas = read.collect();
             view.vms.insert(name, vm);
         }
         if let Some(held) = tree.get(&paths.removed()) {
@@ -327,15 +328,15 @@ impl View {
     pub fn put_together(&mut self) {
         for vm in self.vms.values_mut() {
             let newest = vm.generation();
-            vm.sides.sort_by_key(|replica| (!(runs(replica) && replica.generation == newest), replica.host.clone()));
+            vm.replicas.sort_by_key(|replica| (!(runs(replica) && replica.generation == newest), replica.host.clone()));
         }
         for (name, vm) in &self.vms {
             let runner = vm.runner();
-            for replica in &vm.sides {
+            for replica in &vm.replicas {
                 let host = self.hosts.entry(replica.host.clone()).or_default();
                 if runner == Some(replica) {
                     host.runs.push(name.clone());
-                } else if vm.backups().any(|backup| backup == replica) {
+                } else if vm.standbys().any(|standby| standby == replica) {
                     host.protects.push(name.clone());
                 }
                 host.guests_mib += replica.memory_mib.unwrap_or(0);
@@ -353,9 +354,9 @@ mod tests {
         Replica { host: host.into(), role, state, generation, memory_mib: Some(64), ..Replica::default() }
     }
 
-    fn vm(register: u64, sides: &[Replica]) -> Vm {
+    fn vm(register: u64, replicas: &[Replica]) -> Vm {
         let claim = Claim { generation: register, host: 1, host_name: "a".into(), shared_with: None, control: None };
-        Vm { register: (register > 0).then_some(claim), sides: sides.to_vec(), ..Vm::default() }
+        Vm { register: (register > 0).then_some(claim), replicas: replicas.to_vec(), ..Vm::default() }
     }
 
     #[test]
@@ -373,15 +374,15 @@ mod tests {
     #[test]
     fn how_a_vm_is() {
         let protected = replica("a", Role::Primary, Phase::Protected, 1);
-        let backup = replica("b", Role::Backup, Phase::Following, 1);
+        let standby = replica("b", Role::Backup, Phase::Following, 1);
         for (vm, condition) in [
             (vm(0, &[]), Condition::Down),
             (vm(3, &[replica("a", Role::Retired, Phase::Stopped, 2)]), Condition::Down),
             (vm(0, &[replica("a", Role::Waiting, Phase::Waiting, 0)]), Condition::Waiting),
-            (vm(1, &[protected.clone(), backup.clone()]), Condition::Protected),
-            (vm(1, &[replica("a", Role::Unprotected, Phase::Unprotected, 1), backup.clone()]), Condition::Unprotected),
-            (vm(1, &[replica("a", Role::Unprotected, Phase::Joining, 1), backup.clone()]), Condition::Joining),
-            // The primary died a moment ago, and its record is still there. First no host runs the VM, then the backup
+            (vm(1, &[protected.clone(), standby.clone()]), Condition::Protected),
+            (vm(1, &[replica("a", Role::Unprotected, Phase::Unprotected, 1), standby.clone()]), Condition::Unprotected),
+            (vm(1, &[replica("a", Role::Unprotected, Phase::Joining, 1), standby.clone()]), Condition::Joining),
+            // The primary died a moment ago, and its record is still there. First no host runs the VM, then the standby
             // does.
             (vm(2, &[protected.clone(), replica("b", Role::Waiting, Phase::Asking, 1)]), Condition::Waiting),
             (
@@ -397,17 +398,17 @@ mod tests {
         }
         let after = vm(2, &[protected, replica("b", Role::Unprotected, Phase::Unprotected, 2)]);
         assert_eq!(after.runner().map(|replica| replica.host.as_str()), Some("b"));
-        assert!(after.is_over(&after.sides[0]) && !after.is_over(&after.sides[1]));
+        assert!(after.is_over(&after.replicas[0]) && !after.is_over(&after.replicas[1]));
     }
 
     #[test]
     fn a_backup_that_was_replaced_protects_nothing() {
         let primary = Replica { peer: Some("c".into()), ..replica("a", Role::Primary, Phase::Protected, 2) };
-        let backup = |host, generation| replica(host, Role::Backup, Phase::Following, generation);
+        let standby = |host, generation| replica(host, Role::Backup, Phase::Following, generation);
         let mut view = View::default();
-        view.vms.insert("vm".into(), vm(2, &[primary, backup("b", 1), backup("c", 2)]));
+        view.vms.insert("vm".into(), vm(2, &[primary, standby("b", 1), standby("c", 2)]));
         view.put_together();
-        assert_eq!(view.vms["vm"].backups().map(|backup| backup.host.as_str()).collect::<Vec<_>>(), ["c"]);
+        assert_eq!(view.vms["vm"].standbys().map(|standby| standby.host.as_str()).collect::<Vec<_>>(), ["c"]);
         assert_eq!(["b", "c"].map(|host| view.hosts[host].protects.len()), [0, 1]);
     }
 
@@ -436,6 +437,6 @@ mod tests {
         assert_eq!(of("b"), ("one".into(), "".into(), 64));
         assert_eq!(of("c"), ("two".into(), "one".into(), 128));
         assert_eq!(of("d"), ("".into(), "".into(), 0));
-        assert_eq!(view.vms["one"].sides[0].host, "b", "who runs it comes first");
+        assert_eq!(view.vms["one"].replicas[0].host, "b", "who runs it comes first");
     }
 }

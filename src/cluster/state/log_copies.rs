@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 /// How long a node may take to answer.
-const PATIENCE: Duration = Duration::from_millis(1500);
+const TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The identities of the new copies, by storage node and the number of the log.
 #[derive(Clone, Debug, Default)]
@@ -24,7 +24,7 @@ impl NewCopies {
         let mut asked = JoinSet::new();
         for (node, record) in catalogue.nodes.clone().into_iter().filter(|_| !catalogue.logs.is_empty()) {
             asked.spawn(async move {
-                let copies = timeout(PATIENCE, link::new_copies(record.address)).await.ok().flatten();
+                let copies = timeout(TIMEOUT, link::new_copies(record.address)).await.ok().flatten();
                 copies.into_iter().flatten().map(move |(log, copy)| ((node, log), copy))
             });
         }

@@ -51,7 +51,7 @@ impl Tree {
         let mut asked = vec![reader.node(paths.removed())];
         let parents = [paths.reservations(), paths.hosts(), paths.vms()];
         let children = parents.map(|parent| (reader.children(parent.clone()), parent));
-        let mut sides = Vec::new();
+        let mut replicas = Vec::new();
         for (children, parent) in children {
             for node in children.await? {
                 asked.push(reader.node(format!("{parent}/{node}")));
@@ -59,8 +59,8 @@ impl Tree {
                     let vm = vm_of(&node);
                     asked
                         .extend([paths.register(&vm), paths.spec(&vm), paths.placement(&vm)].map(|at| reader.node(at)));
-                    let parent = paths.sides(&vm);
-                    sides.push((reader.children(parent.clone()), parent));
+                    let parent = paths.replicas(&vm);
+                    replicas.push((reader.children(parent.clone()), parent));
                 }
             }
         }
@@ -68,7 +68,7 @@ impl Tree {
             tree.put(node.await?);
         }
         let mut asked = Vec::new();
-        for (children, parent) in sides {
+        for (children, parent) in replicas {
             asked.extend(children.await?.into_iter().map(|node| reader.node(format!("{parent}/{node}"))));
         }
         for node in asked {

@@ -61,13 +61,13 @@ pub async fn read_any(sessions: &Sessions) -> Result<View, ClusterError> {
 }
 
 /// Reads the state of the cluster once, and reports nodes that cannot be decoded.
-pub async fn look(arbiter: &ArbiterUri) -> anyhow::Result<View> {
+pub async fn read_current(arbiter: &ArbiterUri) -> anyhow::Result<View> {
     let sessions = open(arbiter)?;
-    look_through(&sessions).await
+    read_current_over(&sessions).await
 }
 
 /// The same, over existing sessions.
-pub async fn look_through(sessions: &Sessions) -> anyhow::Result<View> {
+pub async fn read_current_over(sessions: &Sessions) -> anyhow::Result<View> {
     let view = through_any(sessions, |session| async move {
         match timeout(PATIENCE, View::renew(sessions, &session)).await {
             Ok(renewed) => renewed?,

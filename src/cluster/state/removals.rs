@@ -50,7 +50,7 @@ impl View {
         self.removed_vms().map_or(0, |removed| removed.start_of(name))
     }
 
-    /// Whether nothing but waiting backups has this name.
+    /// Whether nothing but waiting standbys has this name.
     pub fn is_unused(&self, name: &str) -> bool {
         let is_unused = |vm: &Vm| vm.spec.is_none() && vm.register.is_none() && vm.generation() == 0;
         self.vms.get(name).is_none_or(is_unused) && !has_unreadable_node(&self.unreadable, name)
@@ -78,9 +78,9 @@ impl View {
         self.vms.retain(|name, vm| {
             let Some(floor) = removed.floor_of(name) else { return true };
             let (orphans, own): (Vec<_>, _) =
-                std::mem::take(&mut vm.sides).into_iter().partition(|replica| vm.is_orphan(replica, floor));
+                std::mem::take(&mut vm.replicas).into_iter().partition(|replica| vm.is_orphan(replica, floor));
             self.orphans.extend(orphans);
-            vm.sides = own;
+            vm.replicas = own;
             *vm != Vm::default() || has_unreadable_node(&self.unreadable, name)
         });
     }
@@ -91,7 +91,7 @@ impl View {
         // Arbiters that have lost their data lack VMs too, and those may run on.
         let is_continuous =
             before.reservations.iter().all(|(host, version)| self.reservations.get(host) >= Some(version));
-        let was_down = |vm: &Vm| vm.placement.is_some() && (vm.has_ended() || vm.sides.is_empty());
+        let was_down = |vm: &Vm| vm.placement.is_some() && (vm.has_ended() || vm.replicas.is_empty());
         before.vms.iter().filter(move |(_, vm)| is_continuous && was_down(vm)).filter_map(|(name, vm)| {
             let newest = vm.register.as_ref()?.generation;
             let is_gone = self.vms.get(name).is_none_or(|now| now.register.is_none() && now.spec.is_none());

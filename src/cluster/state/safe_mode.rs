@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use lockstep_hypervisor::status::SafeModeCause;
 
 use super::Vm;
-use super::replica_status::REPLICA_PATIENCE;
+use super::replica_status::REPLICA_TIMEOUT;
 
 /// The VMs that this process has warned of. One command may wait for a VM several times.
 static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
@@ -15,7 +15,7 @@ static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 pub fn explain(vm: &str, cause: Option<&SafeModeCause>) -> (String, String) {
     match cause {
         Some(SafeModeCause { has_diverged: true, suspect }) => (
-            format!("a backup has diverged{}", suspect.as_ref().map(|it| format!(" ({it})")).unwrap_or_default()),
+            format!("a standby has diverged{}", suspect.as_ref().map(|it| format!(" ({it})")).unwrap_or_default()),
             format!("A new boot ends it, until the next divergence: lockstep restart {vm}"),
         ),
         Some(SafeModeCause { has_diverged: false, suspect }) => (
@@ -34,7 +34,7 @@ pub fn explain(vm: &str, cause: Option<&SafeModeCause>) -> (String, String) {
 pub async fn warn(name: &str, vm: &Vm) {
     let warned = || WARNED.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(runner) = vm.runner().filter(|_| !warned().contains(name))
-        && let Ok(status) = runner.port().status(REPLICA_PATIENCE).await
+        && let Ok(status) = runner.port().status(REPLICA_TIMEOUT).await
         && status.safe_mode().is_some()
         && warned().insert(name.into())
     {

@@ -15,7 +15,7 @@ use lockstep_arbiter::removed::RemovedVms;
 use lockstep_arbiter::zookeeper::{Session, Sessions};
 use lockstep_spec::VmSpec;
 use lockstep_spec::document::{Document, RecordError};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use zookeeper_client as zk;
 
 use super::error::ClusterError;
@@ -60,7 +60,7 @@ pub struct Writer {
     pub sessions: Arc<Sessions>,
     paths: Paths,
     /// Time limit for a write.
-    patience: Duration,
+    timeout: Duration,
     /// The version that the record of the removed VMs must still have.
     removals: Option<i32>,
 }
@@ -97,7 +97,7 @@ impl Writer {
     /// Writes through these sessions.
     pub fn new(sessions: Arc<Sessions>) -> Self {
         let paths = Paths::below(sessions.root());
-        Writer { sessions, paths, patience: PATIENCE, removals: None }
+        Writer { sessions, paths, timeout: PATIENCE, removals: None }
     }
 
     /// A writer whose placements, confirmations and specifications are overtaken if a VM was removed since this view.
@@ -115,7 +115,7 @@ impl Writer {
 
     /// Lets each write outlast an election. An agent has other work, and decides anew instead.
     pub fn patient(self) -> Self {
-        Writer { patience: ELECTION, ..self }
+        Writer { timeout: ELECTION, ..self }
     }
 
     /// Asks one server after the other until one answers.
@@ -124,12 +124,12 @@ impl Writer {
         path: &str,
         work: impl AsyncFn(&Session) -> Result<T, zk::Error>,
     ) -> Result<T, ClusterError> {
-        let until = Instant::now() + self.patience;
+        let until = Instant::now() + self.timeout;
         let mut but: Option<String> = None;
         let mut last = None;
         loop {
             let rest = until.saturating_duration_since(Instant::now());
-            let Ok((link, session)) = timeout(rest, self.sessions.any(but.as_deref())).await else {
+            let Ok((link, session)) = tokio::time::timeout(rest, self.sessions.any(but.as_deref())).await else {
                 return Err(last.unwrap_or_else(|| self.sessions.no_answer().into()));
             };
             let asked = async {
@@ -138,7 +138,7 @@ impl Writer {
                     () = session.gone() => Err(zk::Error::ConnectionLoss),
                 }
             };
-            let error = match timeout(EACH, asked).await {
+            let error = match tokio::time::timeout(EACH, asked).await {
                 Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(error)) => error,
                 Err(_) => zk::Error::Timeout,
@@ -327,7 +327,7 @@ impl Writer {
             if let Some(placement) = &vm.placement {
                 transaction.add_delete(&self.paths.placement(name), Some(placement.version))?;
             }
-            if !vm.sides.is_empty() {
+            if !vm.replicas.is_empty() {
                 transaction.add_check_version(&self.paths.removed(), removals)?;
                 return commit(transaction).await;
             }
@@ -343,7 +343,7 @@ impl Writer {
             // If a replica appears meanwhile, it has a node below `sides`, and the whole transaction fails. So would it
             // with the replica of an earlier VM.
             let has_orphans = view.orphans.iter().any(|orphan| orphan.vm == name);
-            let parents = [self.paths.sides(name), self.paths.vm(name)].into_iter().filter(|_| !has_orphans);
+            let parents = [self.paths.replicas(name), self.paths.vm(name)].into_iter().filter(|_| !has_orphans);
             for path in [self.paths.events(name)].into_iter().chain(parents) {
                 if client.check_stat(&path).await?.is_some() {
                     transaction.add_delete(&path, None)?;

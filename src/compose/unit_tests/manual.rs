@@ -1,7 +1,7 @@
 //! The manual says what the code does.
 
 use super::*;
-use crate::table::{TABLE, Verdict};
+use crate::table::{Support, TABLE};
 
 const MANUAL: &str = include_str!("../../../docs/reference/compose.md");
 
@@ -10,18 +10,18 @@ fn code<'a>(words: impl IntoIterator<Item = &'a str>, separator: &str) -> String
 }
 
 /// The heading of the table that has a key with this verdict.
-fn heading(verdict: &Verdict) -> &'static str {
+fn heading(verdict: &Support) -> &'static str {
     match verdict {
-        Verdict::Supported => "Supported",
-        Verdict::Warning => "Ignored with a warning",
-        Verdict::Only(_) | Verdict::Refused => "Refused",
+        Support::Supported => "Supported",
+        Support::Warning => "Ignored with a warning",
+        Support::Only(_) | Support::Refused => "Refused",
     }
 }
 
 #[test]
 fn the_manual_has_the_tables_of_keys() {
     for (verdict, column) in
-        [(Verdict::Supported, "meaning"), (Verdict::Warning, "why"), (Verdict::Refused, "what to write instead")]
+        [(Support::Supported, "meaning"), (Support::Warning, "why"), (Support::Refused, "what to write instead")]
     {
         let mut table = format!("### {}\n\n| in | keys | {column} |\n| --- | --- | --- |\n", heading(&verdict));
         for (places, rows) in TABLE {
@@ -29,7 +29,7 @@ fn the_manual_has_the_tables_of_keys() {
                 if *places == [""] { "the top level ".to_owned() } else { code(places.iter().copied(), ", ") + " " };
             for row in rows.iter().filter(|row| !row.text.is_empty() && heading(&row.verdict) == heading(&verdict)) {
                 let mut keys = code(row.keys(), ", ");
-                if let Verdict::Only(values) = row.verdict {
+                if let Support::Only(values) = row.verdict {
                     keys += &format!(", unless {}", code(values.iter().copied(), " or "));
                 }
                 table += &format!("| {}| {keys} | {} |\n", std::mem::take(&mut places), row.text);

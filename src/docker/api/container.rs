@@ -98,7 +98,7 @@ impl Observation {
     /// Observes the VM again. `None`: that is not possible now.
     pub async fn renew(self, name: &str, vm: &Vm, row: &Row) -> Option<Self> {
         let is_over = vm.stays_down() || vm.is_lost_for_good();
-        let is_new = vm.last_winner().is_none() && vm.sides.iter().all(|replica| replica.generation == 0);
+        let is_new = vm.last_winner().is_none() && vm.replicas.iter().all(|replica| replica.generation == 0);
         if is_over || vm.has_ended() || is_new {
             let placement = vm.placement.as_ref().map(|placement| &placement.is);
             let has_failed = vm.is_lost_for_good() || placement.is_some_and(|it| it.has_crashed());

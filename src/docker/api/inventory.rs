@@ -19,7 +19,7 @@ use super::container::{Container, Observation, Run, State, id_of};
 use super::events::History;
 use crate::links::tables::{self, Report};
 
-/// Time between two looks. No record has the services' health, so their replicas are asked.
+/// Time between two polls. No record has the services' health, so their replicas are asked.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The same before the first list, for which a client waits.
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -25,7 +25,7 @@ use serde::de::DeserializeOwned;
 use crate::links::STAND_IN_LABEL;
 
 /// How long a question may take. An engine that hangs must not hang lockstep.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why there is no engine to talk to.
 #[derive(Debug, thiserror::Error)]
@@ -174,7 +174,7 @@ impl Engine {
     }
 }
 
-/// Runs `docker`, for [`PATIENCE`] at most.
+/// Runs `docker`, for [`TIMEOUT`] at most.
 fn ask(arguments: &[&str], input: Option<&str>) -> std::io::Result<Output> {
     let mut command = Command::new("docker");
     let mut child =
@@ -185,9 +185,9 @@ fn ask(arguments: &[&str], input: Option<&str>) -> std::io::Result<Output> {
     let _ = pipe.write_all(input.unwrap_or_default().as_bytes());
     let (pid, (sender, output)) = (Pid::from_raw(child.id() as i32), mpsc::channel());
     std::thread::spawn(move || sender.send(child.wait_with_output()));
-    output.recv_timeout(PATIENCE).unwrap_or_else(|_| {
+    output.recv_timeout(TIMEOUT).unwrap_or_else(|_| {
         let _ = kill(pid, Signal::SIGKILL);
-        Err(std::io::Error::new(ErrorKind::TimedOut, format!("no answer within {} s", PATIENCE.as_secs())))
+        Err(std::io::Error::new(ErrorKind::TimedOut, format!("no answer within {} s", TIMEOUT.as_secs())))
     })
 }
 

@@ -25,7 +25,7 @@ use tokio::time::timeout;
 
 use super::ENGINE_SOCKET;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_ANSWER_BYTES: usize = 64 << 20;
 /// Without those of `exec`, which each health check causes.
 const EVENTS: &str = r#"{"type":["container","network"],
@@ -176,7 +176,7 @@ pub struct Engine {
     events: Incoming,
     /// The start of an event.
     unread: Vec<u8>,
-    /// The IDs that events have named since the last look. `None`: all may have changed.
+    /// The IDs that events have named since the last poll. `None`: all may have changed.
     changed: Option<BTreeSet<String>>,
 }
 
@@ -195,7 +195,7 @@ impl Engine {
             let (events, unread) = (events.into_body(), Vec::new());
             Ok(Engine { requests, version, _listening: listening, events, unread, changed: None })
         };
-        let connected = timeout(PATIENCE, connect).await.context("it takes too long");
+        let connected = timeout(TIMEOUT, connect).await.context("it takes too long");
         connected.and_then(|connected| connected).context("the Docker Engine does not answer")
     }
 
@@ -211,7 +211,7 @@ impl Engine {
             }
             Ok(bytes)
         };
-        timeout(PATIENCE, exchange).await.context("it takes too long")?
+        timeout(TIMEOUT, exchange).await.context("it takes too long")?
     }
 
     async fn get<T: DeserializeOwned>(&mut self, path: &str) -> anyhow::Result<T> {
@@ -240,7 +240,7 @@ impl Engine {
     }
 
     /// Brings the `inventory` up to date, if something has changed.
-    pub async fn look(&mut self, inventory: &mut Inventory) -> anyhow::Result<()> {
+    pub async fn poll(&mut self, inventory: &mut Inventory) -> anyhow::Result<()> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Listed {

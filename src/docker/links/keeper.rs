@@ -25,8 +25,8 @@ use super::stand_ins::{self, StandIns, Wanted};
 use super::tables::{self, Fault, Link, Report};
 use super::{PROJECT_LABEL, SERVICE_LABEL, STAND_IN_LABEL, members};
 
-/// The time between two looks at the tunnels, and for an engine that is missing.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// The time between two polls at the tunnels, and for an engine that is missing.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a stand-in or the arbiters have refused something.
 const RETRY_PAUSE: Duration = Duration::from_secs(3);
 /// The pause before each attempt to reach an engine that was lost.
@@ -115,7 +115,7 @@ async fn run(Inputs { host, directory, sessions, mut views, mut links }: Inputs)
         let (all, rows) = (links.borrow_and_update().clone().unwrap_or_default(), listings.borrow_and_update().clone());
         let link = all.get(&host.name).cloned().unwrap_or_default();
         if let Some((view, rows)) = view.as_ref().zip(rows) {
-            keeper.look().await;
+            keeper.poll().await;
             let wanted = keeper.follow(&link, view, &rows);
             keeper.fit_report(MAX_BYTES / (all.len() + 1));
             if link.is_empty() && keeper.has_left_nothing() {
@@ -131,7 +131,7 @@ async fn run(Inputs { host, directory, sessions, mut views, mut links }: Inputs)
             Ok(()) = links.changed() => {}
             Ok(()) = listings.changed() => {}
             () = keeper.listen() => {}
-            () = sleep(LOOK_EVERY) => {}
+            () = sleep(POLL_INTERVAL) => {}
         }
     }
     drop(reports);
@@ -164,7 +164,7 @@ impl Keeper {
     }
 
     /// Connects to the engine if need be, and learns what it has.
-    async fn look(&mut self) {
+    async fn poll(&mut self) {
         if let Connection::Closed { why, retry_at } = &mut self.connection
             && *retry_at <= Instant::now()
         {
@@ -176,9 +176,9 @@ impl Keeper {
         }
         if let Connection::Open(engine) = &mut self.connection {
             let mut inventory = self.inventory.take();
-            let (is_first, looked) = (inventory.is_none(), engine.look(inventory.get_or_insert_default()).await);
-            self.inventory = inventory.filter(|_| looked.is_ok() || !is_first);
-            looked.unwrap_or_else(|error| self.lose_engine(&error));
+            let (is_first, polled) = (inventory.is_none(), engine.poll(inventory.get_or_insert_default()).await);
+            self.inventory = inventory.filter(|_| polled.is_ok() || !is_first);
+            polled.unwrap_or_else(|error| self.lose_engine(&error));
         }
     }
 

@@ -106,14 +106,14 @@ mod tests {
     #[test]
     fn a_container_keeps_its_address_while_others_come_and_go() {
         let (network, block) = ("proxy".to_owned(), Block::new(3).unwrap());
-        let look = |numbers, before: &[Container]| of(&inventory(numbers), &[&network].into(), block, before);
-        let first = look(0..900, &[]);
-        let second = look(450..1466, &first.listed);
+        let poll = |numbers, before: &[Container]| of(&inventory(numbers), &[&network].into(), block, before);
+        let first = poll(0..900, &[]);
+        let second = poll(450..1466, &first.listed);
         assert!(
             first.listed.iter().filter(|it| it.id.parse::<u32>().unwrap() >= 450).all(|it| second.listed.contains(it))
         );
         assert_eq!(BTreeSet::from_iter(second.connected.iter().map(|it| it.address)).len(), 1016);
-        assert!(!second.is_full && look(450..1467, &second.listed).is_full);
+        assert!(!second.is_full && poll(450..1467, &second.listed).is_full);
         assert!(second.listed.iter().all(|it| it.places.keys().eq([&network]) && it.health.is_some()));
     }
 }

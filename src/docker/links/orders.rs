@@ -14,8 +14,8 @@ use tokio::time::{Instant, sleep};
 use super::tables::{self, Link, Report};
 
 /// How long an agent may show no progress. It takes about a second for each stand-in.
-pub const PATIENCE: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The host that this computer is.
 pub fn this_host(view: &View) -> Option<&String> {
@@ -87,11 +87,11 @@ pub async fn await_report(
         let progress = report.map(|report| report.stand_ins.clone());
         if last.replace(progress.clone()) != Some(progress) {
             changed_at = Instant::now();
-        } else if changed_at.elapsed() > PATIENCE {
+        } else if changed_at.elapsed() > TIMEOUT {
             let problems = report.iter().flat_map(|report| &report.problems);
             return Err(anyhow!(problems.fold(missing, |text, problem| format!("{text}; {problem}"))));
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 

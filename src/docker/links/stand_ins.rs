@@ -66,7 +66,7 @@ pub fn wanted(
         let own_names = BTreeSet::from_iter(listings.iter().flat_map(names_of));
         // The first service in each network gets the names of the VM as a whole.
         let mut unclaimed = membership.networks.clone();
-        let consoles = state.sides.iter().map(|replica| replica.control.clone()).collect();
+        let consoles = state.replicas.iter().map(|replica| replica.control.clone()).collect();
         let vm = Member::new(name.clone(), membership, consoles);
         for listing in listings {
             let in_network = |network: &String| {

@@ -189,10 +189,10 @@ fn without_guests_paths(mut finding: Finding) -> Finding {
 fn remedy(finding: &Finding) -> Option<String> {
     use Problem::*;
     let remedy = match finding.problem {
-        NoQuorum { .. } | BackupUnfit { .. } | RunnerOnSickDisk { .. } => {
+        NoQuorum { .. } | StandbyUnfit { .. } | RunnerOnSickDisk { .. } => {
             "Repair the hosts that `lockstep cluster status` names"
         }
-        NoBackup { .. } | Waits { .. } | Stalled { .. } | SnapshotsFail { .. } | Advice { .. } => {
+        NoStandby { .. } | Waits { .. } | Stalled { .. } | SnapshotsFail { .. } | Advice { .. } => {
             "If this lasts, look for the cause: lockstep cluster status"
         }
         _ => return remedy::remedy(finding),

@@ -27,7 +27,7 @@ pub(crate) const MAX_REFUSALS: u32 = 3;
 /// The failovers and crashes in each VM's history, the oldest first.
 pub type Histories = BTreeMap<String, Vec<Item>>;
 
-/// What one look at the cluster has found.
+/// What one poll at the cluster has found.
 #[derive(Clone, Debug, Default)]
 pub struct Check {
     pub at_ms: u64,

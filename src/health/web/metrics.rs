@@ -212,11 +212,11 @@ pub fn of_vm(metrics: &mut Metrics, name: &str, vm: &Vm) {
 pub(crate) fn of_replica(metrics: &mut Metrics, status: &Status) {
     let of = [("vm", status.vm.as_str()), ("host", status.host.as_str())];
     let with = |name: &'static str, value| [of[0], of[1], (name, value)];
-    let role = status.role.to_string();
+    let role = status.role.as_str();
     metrics.gauge(
         "lockstep_vm_role",
-        "1 for the role of this host: primary, backup, unprotected, waiting or retired",
-        &with("role", &role),
+        "1 for the role of this host: primary, backup (the standby), unprotected, waiting or retired",
+        &with("role", role),
         1.0,
     );
     for (name, help, value) in [
@@ -233,14 +233,14 @@ pub(crate) fn of_replica(metrics: &mut Metrics, status: &Status) {
         }),
         ("lockstep_vm_generation", "How many times a host has taken over the VM", Some(status.generation as f64)),
         ("lockstep_vm_uptime_seconds", "Time since this process has the VM", Some(status.uptime_ms as f64 / 1e3)),
-        ("lockstep_vm_execution_lag_seconds", "How far the backup is behind", status.execution_lag_ns.map(seconds)),
+        ("lockstep_vm_execution_lag_seconds", "How far the standby is behind", status.execution_lag_ns.map(seconds)),
         (
             "lockstep_vm_execution_lag_entries",
-            "Log entries that the backup has not carried out yet",
+            "Log entries that the standby has not carried out yet",
             status.execution_lag_entries.map(|entries| entries as f64),
         ),
-        ("lockstep_vm_outputs_held", "Outputs that wait for the backup", Some(status.outputs_held as f64)),
-        ("lockstep_vm_slowdown_ratio", "How much the VM is slowed down for its backup; 1: it stands still", {
+        ("lockstep_vm_outputs_held", "Outputs that wait for the standby", Some(status.outputs_held as f64)),
+        ("lockstep_vm_slowdown_ratio", "How much the VM is slowed down for its standby; 1: it stands still", {
             Some(f64::from(status.slowdown_per_mille) / 1e3)
         }),
         (
@@ -270,7 +270,7 @@ pub(crate) fn of_replica(metrics: &mut Metrics, status: &Status) {
     for (quantile, ns) in [("0.5", delay.p50), ("0.99", delay.p99), ("1", delay.max)] {
         metrics.gauge(
             "lockstep_vm_output_delay_seconds",
-            "How long console outputs waited for the backup, since this host runs the VM",
+            "How long console outputs waited for the standby, since this host runs the VM",
             &with("quantile", quantile),
             seconds(ns),
         );
@@ -304,7 +304,7 @@ pub(crate) fn of_replica(metrics: &mut Metrics, status: &Status) {
             metrics.counter("lockstep_vm_disk_bytes", "Bytes of these requests", &of, bytes);
         }
         metrics.counter("lockstep_vm_disk_errors", "Disk requests that failed", &of, disk.errors);
-        // A backup has the figures of the time when it last ran the VM.
+        // A standby has the figures of the time when it last ran the VM.
         for volume in disk.volumes.iter().filter(|_| status.role != Role::Backup) {
             for (name, help, bytes) in [
                 ("lockstep_vm_volume_size_bytes", "The size of a named volume", Some(volume.size_bytes)),

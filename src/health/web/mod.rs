@@ -19,7 +19,7 @@ use anyhow::Context;
 use hyper::http::uri::Authority;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::state::View;
-use lockstep_cluster::state::replica_status::{self, REPLICA_PATIENCE};
+use lockstep_cluster::state::replica_status::{self, REPLICA_TIMEOUT};
 use lockstep_cluster::state::watcher::Following;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::process::runtime;
@@ -97,7 +97,7 @@ pub fn serve(
 pub fn replica_reporter(control: String) -> Reporter {
     Box::new(move || {
         let control = control.clone();
-        Box::pin(async move { of_replica(request::status(&control, REPLICA_PATIENCE).await) })
+        Box::pin(async move { of_replica(request::status(&control, REPLICA_TIMEOUT).await) })
     })
 }
 
@@ -147,8 +147,8 @@ async fn of_agent(host: &str, following: &Following) -> Report {
         metrics::of_vm(&mut metrics, name, vm);
     }
     let mut here = View { vms: seen.view.vms.clone(), ..View::default() };
-    here.vms.values_mut().for_each(|vm| vm.sides.retain(|replica| replica.host == host));
-    for status in replica_status::ask(&here, REPLICA_PATIENCE).await.values().flatten() {
+    here.vms.values_mut().for_each(|vm| vm.replicas.retain(|replica| replica.host == host));
+    for status in replica_status::ask(&here, REPLICA_TIMEOUT).await.values().flatten() {
         metrics::of_replica(&mut metrics, status);
     }
     let is_listed = seen.view.hosts.get(host).is_some_and(|host| host.record.is_some());
@@ -165,8 +165,8 @@ mod tests {
         let of = |role, state| readiness(&Status { role, state, ..Status::default() });
         assert_eq!(of(Role::Unprotected, Phase::Unprotected), Ok(()));
         assert_eq!(of(Role::Backup, Phase::Following), Ok(()));
-        assert_eq!(of(Role::Backup, Phase::Receiving), Err("backup, receiving".into()));
-        let waits = Status { waits_for: Some("a backup".into()), ..Status::default() };
-        assert_eq!(readiness(&waits), Err("waits for a backup".into()));
+        assert_eq!(of(Role::Backup, Phase::Receiving), Err("standby, receiving".into()));
+        let waits = Status { waits_for: Some("a standby".into()), ..Status::default() };
+        assert_eq!(readiness(&waits), Err("waits for a standby".into()));
     }
 }

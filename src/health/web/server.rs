@@ -34,7 +34,7 @@ const REQUESTS: usize = 64;
 /// The most bytes of a request's head. No request has a body that is read.
 const MAX_HEAD: usize = 16 << 10;
 /// Time limit for a connection. A switch may take 15 s.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 const PAGE: &str = include_str!("page.html");
 const OPENAPI: &str = include_str!("openapi.json");
@@ -90,7 +90,7 @@ pub async fn serve(listener: TcpListener, site: Arc<Content>, mut closing: onesh
             let mut http = http1::Builder::new();
             http.keep_alive(false).max_buf_size(MAX_HEAD).timer(TokioTimer::new());
             // The client learns of every error that matters to it.
-            let _ = timeout(PATIENCE, http.serve_connection(TokioIo::new(stream), answer)).await;
+            let _ = timeout(TIMEOUT, http.serve_connection(TokioIo::new(stream), answer)).await;
             drop(place);
         });
     }

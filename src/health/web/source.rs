@@ -11,7 +11,7 @@ use lockstep_arbiter::{Claim, SharedValue};
 use lockstep_cluster::records::Replica;
 use lockstep_cluster::records::history::RecentEvents;
 use lockstep_cluster::records::paths::Paths;
-use lockstep_cluster::state::replica_status::REPLICA_PATIENCE;
+use lockstep_cluster::state::replica_status::REPLICA_TIMEOUT;
 use lockstep_cluster::state::watcher::Following;
 use lockstep_cluster::state::{View, Vm, reader};
 use lockstep_hypervisor::console::stored::Piece;
@@ -34,7 +34,7 @@ const FRESH: Duration = Duration::from_millis(200);
 /// How much of a VM's output is shown: lines, and bytes.
 const LOG_LIMITS: (usize, usize) = (200, 64 << 10);
 /// How long its hosts may take to give it.
-const LOG_PATIENCE: Duration = Duration::from_secs(5);
+const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The newest answer to a question. Questions are asked one after the other, and an answer serves all who want it at
 /// that time. So the hosts and the arbiter do not notice how many clients there are.
@@ -132,19 +132,19 @@ impl Source {
 
 /// The VM of the replica at `address`. That replica knows the address of the other one.
 async fn machine(address: &str) -> anyhow::Result<Arc<View>> {
-    let own = request::status(address, REPLICA_PATIENCE).await?;
+    let own = request::status(address, REPLICA_TIMEOUT).await?;
     let (name, peer) = (own.vm.clone(), own.peer_control.clone());
     let register = register(&own);
     let mut statuses = vec![(address.to_owned(), own)];
     if let Some(peer) = peer
-        && let Ok(status) = request::status(&peer, REPLICA_PATIENCE).await
+        && let Ok(status) = request::status(&peer, REPLICA_TIMEOUT).await
         && status.vm == name
     {
         statuses.push((peer, status));
     }
-    let sides = statuses.iter().map(|(address, status)| replica(address, status)).collect();
+    let replicas = statuses.iter().map(|(address, status)| replica(address, status)).collect();
     let mut view = View::default();
-    view.vms.insert(name, Vm { register, sides, ..Vm::default() });
+    view.vms.insert(name, Vm { register, replicas, ..Vm::default() });
     view.put_together();
     Ok(Arc::new(view))
 }
@@ -195,14 +195,14 @@ impl Data {
 
     /// Asks all processes. A cluster has an overview even if its records cannot be read.
     async fn overview(&self) -> Result<Arc<Overview>, String> {
-        let look = async {
+        let poll = async {
             let seen = match &self.source {
                 Source::Cluster { sessions, .. } => observe(sessions, self.view().await).await,
                 Source::Machine { .. } | Source::Nothing(_) => Observation::of_replicas(self.view().await?).await,
             };
             Ok(Arc::new(Overview { health: assess(&seen), seen }))
         };
-        self.overview.get("", look).await
+        self.overview.get("", poll).await
     }
 
     /// Adds the assessment to a daemon's own metrics.
@@ -264,12 +264,12 @@ impl Data {
                 }
                 return Ok(Reader::new(name).tail(&listing, lines, LOG_LIMITS.1).await?);
             }
-            let consoles: Vec<String> = vm.sides.iter().map(|replica| replica.control.clone()).collect();
+            let consoles: Vec<String> = vm.replicas.iter().map(|replica| replica.control.clone()).collect();
             anyhow::ensure!(vm.runner().is_some(), "no host runs it");
             Ok(ConsoleOutput::attach_to(Some(name), watch::channel(consoles).1, lines).await?.1)
         };
         let parts = async {
-            let read = timeout(LOG_PATIENCE, read).await.unwrap_or_else(|_| Err(anyhow!("its hosts do not answer")));
+            let read = timeout(LOG_TIMEOUT, read).await.unwrap_or_else(|_| Err(anyhow!("its hosts do not answer")));
             let mut parts: Vec<(Stream, Vec<u8>)> = Vec::new();
             // A character may reach over two pieces.
             for Piece { stream, bytes, .. } in read.map_err(|error| format!("{error:#}"))?.iter().rev() {
@@ -297,6 +297,6 @@ impl Data {
     /// The console ports of a VM's hosts. The host that runs it comes first.
     pub async fn consoles(&self, vm: &str) -> Result<Vec<String>, String> {
         let view = self.view().await?;
-        Ok(view.vms.get(vm).into_iter().flat_map(|vm| &vm.sides).map(|replica| replica.control.clone()).collect())
+        Ok(view.vms.get(vm).into_iter().flat_map(|vm| &vm.replicas).map(|replica| replica.control.clone()).collect())
     }
 }

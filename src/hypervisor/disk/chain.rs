@@ -561,7 +561,7 @@ mod tests {
         assert_eq!(goes_live(&mut catalogue, "b", 7, 0), Ok(1));
         assert_eq!(goes_live(&mut catalogue, "a", 1, 0), Err(7), "`a` had opened the volume before `b` went live");
         assert_eq!(goes_live(&mut catalogue, "a", 1, 1), Ok(2), "`force`: `a` knows that `b` has it");
-        assert_eq!(goes_live(&mut catalogue, "a", 2, 0), Ok(3), "the backup of `a`");
+        assert_eq!(goes_live(&mut catalogue, "a", 2, 0), Ok(3), "the standby of `a`");
         assert_eq!(goes_live(&mut catalogue, "a", 1, 2), Err(2), "the old primary");
         assert_eq!(catalogue.release("v").unwrap(), 4);
         assert_eq!(goes_live(&mut catalogue, "a", 3, 3), Err(2), "it was taken away from `a`");

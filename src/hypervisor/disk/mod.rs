@@ -137,8 +137,8 @@ pub enum DiskError {
     ImageMetadata(#[from] metadata::MetadataError),
     /// The image was a backup's copy.
     #[error(
-        "the disk image {} is a backup's copy and may be outdated: start the VM on the host with its own image, and \
-             this host as its backup; to use this image anyway, add `,force`",
+        "the disk image {} is a standby's copy and may be outdated: start the VM on the host with its own image, and \
+             this host as its standby; to use this image anyway, add `,force`",
         path.display()
     )]
     Following {
@@ -148,7 +148,7 @@ pub enum DiskError {
     /// The image is an unfinished copy for a backup.
     #[error(
         "the disk image {} is an incomplete copy: start the VM on the host with its own image, and this host as its \
-             backup, which gets a new copy",
+             standby, which gets a new copy",
         path.display()
     )]
     Copying {
@@ -158,7 +158,7 @@ pub enum DiskError {
     /// The VM has run on another host since.
     #[error(
         "the disk image {} is stale: it is of generation {image}, and the VM continued on another host as generation \
-             {vm}. Start the VM there, and this host as its backup; to use this image anyway, add `,force`",
+             {vm}. Start the VM there, and this host as its standby; to use this image anyway, add `,force`",
         path.display()
     )]
     Stale {

@@ -513,11 +513,11 @@ impl ControlHandler for HostControl {
         }
         tracing::info!(requester = %requester.address, ?command, "asked for");
         Ok(match command {
-            Command::Stop => self.operate_on(Operation::Stop, "the machine is being stopped"),
-            Command::PowerButton => self.operate_on(Operation::PowerButton, "the machine is being stopped"),
+            Command::Stop => self.operate_on(Operation::Stop, "stopping"),
+            Command::PowerButton => self.operate_on(Operation::PowerButton, "stopping"),
             Command::Pause => self.operate_on(Operation::Pause, "the guest is being paused"),
             Command::Resume => self.operate_on(Operation::Resume, "the guest is resuming"),
-            Command::Reset => self.operate_on(Operation::Reset, "the machine is being reset"),
+            Command::Reset => self.operate_on(Operation::Reset, "the VM is being reset"),
             Command::Switch => {
                 let (reply, answer) = Reply::new();
                 self.ask(Request::Switch(reply));

@@ -173,7 +173,7 @@ where
             | Phase::Receiving
             | Phase::Restoring
             | Phase::Ready
-            | Phase::Following => reply.accept("this backup ends".into()),
+            | Phase::Following => reply.accept("this standby ends".into()),
             phase => {
                 reply.refuse(format!("this host is {phase}"));
                 return Ok(());

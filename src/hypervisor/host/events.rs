@@ -188,7 +188,7 @@ mod tests {
         assert_eq!(
             events_of(&[Transferring, Unprotected, Joining, Unprotected]),
             [],
-            "a backup that did not count yet"
+            "a standby that did not count yet"
         );
     }
 }

@@ -77,7 +77,7 @@ pub enum HostError {
         source: std::io::Error,
     },
     /// This host is not of the kind that booted the guest.
-    #[error("{0}: a backup there may diverge (--allow-other-cpu accepts that, and `primary --any-cpu` makes it safe)")]
+    #[error("{0}: a standby there may diverge (--allow-other-cpu accepts that, and `primary --any-cpu` makes it safe)")]
     OtherCpu(String),
     /// The guest has a network card, but this host has no network to connect it to.
     #[error("the guest has a network card: name this host's network device with --net, or use `--net user`")]
@@ -99,7 +99,7 @@ pub enum HostError {
     #[error(transparent)]
     Disk(#[from] DiskError),
     /// The boot data exceeds its limits.
-    #[error("the guest cannot be sent to a backup")]
+    #[error("the guest cannot be sent to a standby")]
     Boot(#[from] lockstep_machine::log::boot::BootError),
     /// The machine log cannot be used.
     #[error(transparent)]

@@ -169,7 +169,7 @@ async fn run_roles(
             }
             NextRole::Backup(protocol) => backup::Driver::handed_over(host, protocol).drive().await?,
             NextRole::Over if rejoin && host.stop_by.is_none() && has_lost_machine(host) => {
-                tracing::warn!("the machine runs on another host; joining as its backup");
+                tracing::warn!("the machine runs on another host; joining as its standby");
                 (host.stopped, host.divergence) = (None, None);
                 host.connection = None;
                 if let Some(guest) = host.guest.take() {

@@ -224,7 +224,7 @@ impl<'a> Driver<'a> {
                 self.coordinate()
             }
             Sent::Failed(error) => {
-                tracing::warn!(error = &error as &dyn std::error::Error, "cannot send the state to the new backup");
+                tracing::warn!(error = &error as &dyn std::error::Error, "cannot send the state to the new standby");
                 self.feed(Input::Disconnected)
             }
         }
@@ -325,7 +325,7 @@ impl RoleDriver for Driver<'_> {
                 if let Message::Refuse(refusal) = &envelope.message
                     && **refusal != Refusal::Busy
                 {
-                    tracing::warn!("refused a backup: {refusal}");
+                    tracing::warn!("refused a standby: {refusal}");
                 }
                 self.broken |= !self.host.send(&envelope);
             }
@@ -407,7 +407,7 @@ impl RoleDriver for Driver<'_> {
             Action::Operate(operation) => self.host.operations.push_back(operation),
             Action::Suspect(suspicion) => {
                 self.cancel_source();
-                tracing::warn!("lost the backup: {suspicion}");
+                tracing::warn!("lost the standby: {suspicion}");
                 self.on_suspicion(&suspicion);
             }
             Action::Stop(reason) => self.host.stop(reason),

@@ -116,7 +116,7 @@ pub(super) fn primary(
 ) {
     use primary::State;
     let waits_for = match protocol.state() {
-        State::Waiting => Some(format!("a backup, to start the guest: {}", how_to_connect(host))),
+        State::Waiting => Some(format!("a standby, to start the guest: {}", how_to_connect(host))),
         State::Claiming(_) | State::Asking(_) => Some(arbiter_answer(host)),
         // The pair has agreed on the start, which the machine log still holds up.
         State::Protected | State::Unprotected | State::Transferring if host.guest.is_none() => {

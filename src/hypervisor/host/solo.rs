@@ -121,7 +121,7 @@ pub async fn run<L: Log + Send + 'static>(
                     Request::End => true,
                     Request::Operate(operation) => operation.control().map(|control| events.control(control)).is_none(),
                     Request::Switch(reply) => {
-                        reply.refuse("this machine has no backup: it was started alone".into());
+                        reply.refuse("this machine has no standby: it was started alone".into());
                         false
                     }
                     Request::Leave(reply) => {

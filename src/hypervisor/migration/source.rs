@@ -163,14 +163,14 @@ impl Source {
             }
         });
         match thread {
-            Ok(_) if is_new => tracing::info!("sending the guest's state to a new backup"),
+            Ok(_) if is_new => tracing::info!("sending the guest's state to a new standby"),
             Ok(_) => {}
             Err(error) => {
                 let sent = not_begun.try_send(Sent::Failed(CopyError::Thread(error)));
                 sent.expect("the queue is empty, and its other end is here");
             }
         }
-        let bar = Bar::new("state to the new backup");
+        let bar = Bar::new("state to the new standby");
         let took = (!is_new).then_some(Duration::ZERO);
         Source { transfer, sent, progress, cancel, schedule, states: 0, unacknowledged: None, began, took, bar }
     }
@@ -190,7 +190,7 @@ impl Source {
                 ms = status.elapsed_ms,
                 rounds = status.rounds,
                 stop_us = status.stop_ns / 1000,
-                "the new backup has the guest's state"
+                "the new standby has the guest's state"
             );
         }
         sent

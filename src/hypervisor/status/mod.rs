@@ -48,15 +48,23 @@ pub enum Role {
     Retired,
 }
 
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
+impl Role {
+    /// Its name in JSON and in metrics.
+    pub fn as_str(self) -> &'static str {
+        match self {
             Role::Primary => "primary",
             Role::Backup => "backup",
             Role::Unprotected => "unprotected",
             Role::Waiting => "waiting",
             Role::Retired => "retired",
-        })
+        }
+    }
+}
+
+/// For people, a backup is saved data.
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(if *self == Role::Backup { "standby" } else { self.as_str() })
     }
 }
 
@@ -302,7 +310,7 @@ pub struct Status {
 /// The kind that preemptions have in [`Status::log_kinds`] while the guest runs in safe mode.
 pub(crate) const SAFE_MODE: &str = "safe-mode";
 /// The end of [`Status::waits_for`] while the guest serves, and only a new backup has to wait.
-pub(crate) const ONLY_JOIN_WAITS: &str = " (only a new backup waits)";
+pub(crate) const ONLY_JOIN_WAITS: &str = " (only a new standby waits)";
 
 impl Status {
     /// The JSON for the console port, which has all fields.

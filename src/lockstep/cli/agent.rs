@@ -30,8 +30,8 @@ use super::args::http::HttpArgs;
 
 /// Run this host's agent. The agents of a cluster start VMs and keep them protected.
 ///
-/// They start primaries and backups where the cluster needs them. After the loss of a host they
-/// start new backups, so that every VM that was given to them is protected again.
+/// They start primaries and standbys where the cluster needs them. After the loss of a host they
+/// start new standbys, so that every VM that was given to them is protected again.
 ///
 /// Start one agent on each host:
 ///
@@ -74,7 +74,7 @@ pub struct AgentArgs {
     /// is repeated until it succeeds, and then every minute.
     #[arg(long, value_name = "COMMAND")]
     route_command: Option<String>,
-    /// The network interface that leads to the guests' clients. If its link is down here but not on a backup's host,
+    /// The network interface that leads to the guests' clients. If its link is down here but not on a standby's host,
     /// the guest is moved there
     #[arg(long, value_name = "NAME")]
     uplink: Option<String>,

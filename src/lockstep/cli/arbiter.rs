@@ -34,7 +34,7 @@ use super::args::http::HttpArgs;
 /// The default port for clients.
 const CLIENT_PORT: u16 = 2181;
 /// How long an arbiter with damaged files waits for the others, which may be starting or electing a leader.
-const ELECTION_PATIENCE: Duration = Duration::from_secs(5);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Run an arbiter: one of three or five servers that decide by majority which host may run a VM.
 ///
@@ -331,7 +331,7 @@ async fn put_aside(data: &Path, damage: &StoredError, id: u32, others: &[(u32, S
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     };
-    if tokio::time::timeout(ELECTION_PATIENCE, has_majority).await.is_err() {
+    if tokio::time::timeout(ELECTION_TIMEOUT, has_majority).await.is_err() {
         let recover = lockstep_transport::roster::current()
             .map_or("", |_| "run `lockstep cluster recover` on a host whose arbiter is intact, or ");
         bail!(

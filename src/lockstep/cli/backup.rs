@@ -22,14 +22,14 @@ use super::args::pair::PairArgs;
 use super::args::protection::SnapshotArgs;
 use super::args::publish::PublishArgs;
 use super::launch::devices::{disk_of, open_disk, open_port};
-use super::launch::replica::{channel_runtime, run_side, with_exit_report};
+use super::launch::replica::{channel_runtime, run_replica, with_exit_report};
 
-/// Run as the backup of a pair: replays the primary, and takes over when it fails.
+/// Run as the standby of a pair: replays the primary, and takes over when it fails.
 ///
 /// If the primary runs with `--protect checkpoint`, this host keeps the guest's last checkpoint instead.
 ///
 /// If the guest is running already, its state is transferred first. After a take-over this host is the primary, and
-/// waits for a backup of its own.
+/// waits for a standby of its own.
 #[derive(Clone, Debug, clap::Args)]
 pub struct BackupArgs {
     #[command(flatten)]
@@ -76,7 +76,7 @@ pub struct BackupArgs {
         value_parser = super::args::hosts::address
     )]
     primary: Vec<String>,
-    /// Address on which the next backup connects, after this host has taken over
+    /// Address on which the next standby connects, after this host has taken over
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:0")]
     channel: String,
 }
@@ -89,7 +89,7 @@ pub(super) fn misplaced(program: &Command, arguments: &[OsString], error: &clap:
         return None;
     }
     if arguments.iter().skip_while(|word| *word != "--").nth(1).is_some_and(|first| first == word.as_str()) {
-        return Some("the program belongs to `lockstep primary`: a backup gets the guest from its primary".into());
+        return Some("the program belongs to `lockstep primary`: a standby gets the guest from its primary".into());
     }
     let is_named = |option: &&Arg| {
         option.get_long().is_some_and(|long| *word == format!("--{long}"))
@@ -97,14 +97,14 @@ pub(super) fn misplaced(program: &Command, arguments: &[OsString], error: &clap:
     };
     let option = program.find_subcommand("primary")?.get_arguments().find(is_named)?;
     let why = match option.get_id().as_str() {
-        "peer" => "a backup names the other host with --primary",
+        "peer" => "a standby names the other host with --primary",
         "start_alone" | "replace" | "only_after" => "only that command boots a guest",
-        _ => "a backup gets this setting from its primary",
+        _ => "a standby gets this setting from its primary",
     };
     Some(format!("{word} belongs to `lockstep primary`: {why}"))
 }
 
-/// Runs the backup.
+/// Runs the standby.
 pub fn run(args: BackupArgs) -> anyhow::Result<ExitCode> {
     with_exit_report(args.pair.outcome.clone(), backup(args))
 }
@@ -132,7 +132,7 @@ fn backup(args: BackupArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
             (config.log_settings.file, config.log_settings.scratch) = (Some(scratch), true);
         }
         note!(
-            "backup of `{}`; primary {}, logging channel {}, console {}",
+            "standby of `{}`; primary {}, logging channel {}, console {}",
             args.name,
             args.primary.join(" or "),
             config.listener.local_addr()?,
@@ -140,6 +140,6 @@ fn backup(args: BackupArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
         );
         config.control.set_settings(args.handed.settings(Default::default()));
         args.snapshots.apply(&config.control);
-        run_side(config, control, Start::Backup, listing, keeping).await
+        run_replica(config, control, Start::Backup, listing, keeping).await
     })
 }

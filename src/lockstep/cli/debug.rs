@@ -19,7 +19,7 @@ use nix::sys::signal::{SIGINT, SIGQUIT, SaFlags, SigAction, SigHandler, SigSet, 
 use super::args::recording::RecordingArgs;
 
 /// How often lockstep looks whether gdb has ended without connecting, in milliseconds.
-const LOOK_MS: u16 = 20;
+const POLL_MS: u16 = 20;
 
 /// Start gdb on a recording, at the instruction that crashed.
 ///
@@ -120,7 +120,7 @@ fn debug(args: &DebugArgs) -> anyhow::Result<ExitCode> {
 
 /// Waits for gdb's connection. `None`: gdb has ended without one.
 fn accept(listener: &UnixListener, gdb: &mut Child) -> anyhow::Result<Option<UnixStream>> {
-    while !server::is_readable(listener, LOOK_MS.into()) {
+    while !server::is_readable(listener, POLL_MS.into()) {
         if gdb.try_wait().context("cannot wait for gdb")?.is_some() {
             return Ok(None);
         }

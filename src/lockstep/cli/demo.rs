@@ -18,8 +18,8 @@ use self::net::NetArgs;
 
 /// Watch a guest survive the loss of its host.
 ///
-/// Starts a primary and a backup as two processes on this machine, attaches to the guest's console, and starts to count
-/// in the guest's shell. Halfway, it kills the primary with SIGKILL, and the count continues on the backup without a
+/// Starts a primary and a standby as two processes on this machine, attaches to the guest's console, and starts to count
+/// in the guest's shell. Halfway, it kills the primary with SIGKILL, and the count continues on the standby without a
 /// gap. This needs no root and no set-up.
 ///
 /// With --net, two hosts and a client are simulated by network namespaces, which are removed at the end (needs root and
@@ -98,7 +98,7 @@ async fn show(args: &DemoArgs) -> anyhow::Result<ExitCode> {
 
 /// Lets the guest count, and kills its primary halfway.
 async fn count(args: &DemoArgs, pair: &Pair) -> anyhow::Result<ExitCode> {
-    for (role, replica) in [("primary", &pair.primary), ("backup", &pair.backup)] {
+    for (role, replica) in [("primary", &pair.primary), ("standby", &pair.backup)] {
         tell(&format!("{role} started: process {}, console {}", replica.pid(), replica.control()?))?;
     }
     let mut client = pair.console().await?;

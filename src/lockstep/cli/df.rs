@@ -7,7 +7,7 @@ use anyhow::Context;
 use indicatif::HumanBytes;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::files::space::{self, Unknown};
-use lockstep_cluster::state::reader::look;
+use lockstep_cluster::state::reader::read_current;
 use lockstep_hypervisor::process::runtime;
 use lockstep_image::cache;
 use lockstep_operations::volumes;
@@ -76,7 +76,7 @@ fn find(args: &DfArgs) -> anyhow::Result<Hosts> {
 
 async fn of_cluster(arbiter: ArbiterUri) -> anyhow::Result<Hosts> {
     let is_own = default_arbiter().is_some_and(|own| own.to_string() == arbiter.to_string());
-    let mut hosts = space::of_hosts(&look(&arbiter).await?).await;
+    let mut hosts = space::of_hosts(&read_current(&arbiter).await?).await;
     // The records of a host disappear when it is down.
     let roster = roster::current().filter(|_| is_own).unwrap_or_default();
     for (name, member, _) in roster.machines() {

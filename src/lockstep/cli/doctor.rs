@@ -21,7 +21,7 @@ pub struct DoctorArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Verdict {
+enum CheckStatus {
     Ok,
     /// lockstep works, with a restriction.
     Warning,
@@ -34,26 +34,26 @@ enum Verdict {
 #[derive(Clone, Debug, Serialize)]
 struct Finding {
     check: &'static str,
-    verdict: Verdict,
+    verdict: CheckStatus,
     detail: String,
     remedy: Option<String>,
 }
 
 impl Finding {
     fn ok(check: &'static str, detail: impl Into<String>) -> Self {
-        Finding { check, verdict: Verdict::Ok, detail: detail.into(), remedy: None }
+        Finding { check, verdict: CheckStatus::Ok, detail: detail.into(), remedy: None }
     }
 
     fn warning(check: &'static str, detail: impl Into<String>, remedy: &str) -> Self {
-        Finding { verdict: Verdict::Warning, remedy: Some(remedy.into()), ..Finding::ok(check, detail) }
+        Finding { verdict: CheckStatus::Warning, remedy: Some(remedy.into()), ..Finding::ok(check, detail) }
     }
 
     fn failed(check: &'static str, detail: impl Into<String>, remedy: &str) -> Self {
-        Finding { verdict: Verdict::Failed, ..Finding::warning(check, detail, remedy) }
+        Finding { verdict: CheckStatus::Failed, ..Finding::warning(check, detail, remedy) }
     }
 
     fn skipped(check: &'static str) -> Self {
-        Finding { verdict: Verdict::Skipped, ..Finding::ok(check, "it needs a back end that works") }
+        Finding { verdict: CheckStatus::Skipped, ..Finding::ok(check, "it needs a back end that works") }
     }
 
     fn lines(&self) -> String {
@@ -72,7 +72,7 @@ pub fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
         shown
     };
     let [kvm, backend] = host::kvm_and_backend();
-    let runs_guests = backend.verdict == Verdict::Ok;
+    let runs_guests = backend.verdict == CheckStatus::Ok;
     let always = [kvm, backend, host::kernel(), host::processor(), host::priority(), host::network(), host::keys()];
     for finding in always.into_iter().chain(host::firewall()).chain(system::findings()) {
         found(finding)?;
@@ -80,7 +80,7 @@ pub fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
     for (check, trial) in [("replay", trial::replay as fn() -> Finding), ("failover", trial::failover)] {
         found(if runs_guests { trial() } else { Finding::skipped(check) })?;
     }
-    let is_healthy = findings.iter().all(|finding| finding.verdict != Verdict::Failed);
+    let is_healthy = findings.iter().all(|finding| finding.verdict != CheckStatus::Failed);
     if args.json {
         let version = lockstep_transport::program_version();
         let report = serde_json::json!({ "version": version, "healthy": is_healthy, "findings": findings });

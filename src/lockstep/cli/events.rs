@@ -18,7 +18,7 @@ use super::args::hosts::LookupArgs;
 use super::tables::Table;
 
 /// How long it may take to write a host's last events into the VM's history.
-const LAST_PATIENCE: Duration = Duration::from_secs(1);
+const LAST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Show what happened to a VM: its protection, lost hosts, failovers, and how its guest ended.
 ///
@@ -60,7 +60,7 @@ pub fn run(args: EventsArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Reports the events of the VM on this host, until `stop` is dropped. They go to the log of this process, and to the
-/// VM's `history` at its arbiter. `advice` is the command that would start a backup for the VM.
+/// VM's `history` at its arbiter. `advice` is the command that would start a standby for the VM.
 pub async fn print_events(
     mut events: broadcast::Receiver<Event>,
     vm: String,
@@ -105,5 +105,5 @@ pub async fn print_events(
         let _ = keep.try_send(event);
     }
     drop(keep);
-    let _ = timeout(LAST_PATIENCE, end).await;
+    let _ = timeout(LAST_TIMEOUT, end).await;
 }

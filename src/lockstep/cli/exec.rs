@@ -15,7 +15,7 @@ use lockstep_hypervisor::output;
 use lockstep_machine::machine::interface::Stream;
 use tokio::sync::mpsc;
 
-use self::in_guest::{Container, PatienceArgs, Request};
+use self::in_guest::{Container, Request, TimeoutArgs};
 use super::args::hosts::{Hosts, LookupArgs};
 
 /// Run a command in a VM that runs a Linux program. Example: `lockstep exec -it db sh`.
@@ -56,7 +56,7 @@ pub(super) struct CommandArgs {
     #[arg(short, long, value_name = "DIR")]
     workdir: Option<OsString>,
     #[command(flatten)]
-    patience: PatienceArgs,
+    timeout: TimeoutArgs,
     /// The one that is meant, in a VM with several.
     #[arg(skip)]
     pub container: Container,
@@ -101,7 +101,7 @@ impl CommandArgs {
         fields.push((field::ORDER, DETACH.into()));
         let failure = Arc::new(OnceLock::new());
         let noted = failure.clone();
-        let status = in_guest::run(hosts, &self.patience, Request { fields, is_raw: false }, move |_, mut output| {
+        let status = in_guest::run(hosts, &self.timeout, Request { fields, is_raw: false }, move |_, mut output| {
             while let Some(next) = output.blocking_recv() {
                 match next {
                     Output::Failed(text) => _ = noted.set(text),
@@ -124,7 +124,7 @@ impl CommandArgs {
     /// Runs the command with these words.
     pub fn run(self, hosts: &Hosts, words: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode> {
         let request = Request { fields: self.fields(words)?, is_raw: self.tty && self.interactive };
-        in_guest::run(hosts, &self.patience, request, move |input, output| {
+        in_guest::run(hosts, &self.timeout, request, move |input, output| {
             if self.interactive {
                 std::thread::Builder::new().spawn(move || pass_input(input, self.tty))?;
             } else {

@@ -12,7 +12,7 @@ use super::args::hosts::LookupArgs;
 
 /// Remove a VM from the cluster's records, so that the agents no longer manage it.
 ///
-/// A VM that runs continues to run, with its backup, and is listed until it ends. If the VM is down, its records are
+/// A VM that runs continues to run, with its standby, and is listed until it ends. If the VM is down, its records are
 /// deleted, and a host that comes back with it ends it. Its volumes and its machine log are kept, until `lockstep volume
 /// delete` and `lockstep history VM --delete`.
 #[derive(Clone, Debug, clap::Args)]
@@ -29,12 +29,12 @@ pub fn run(args: ForgetArgs) -> anyhow::Result<ExitCode> {
     runtime()?.block_on(async {
         let managed = Managed::open(&args.lookup.scope().arbiter_of(&args.vm, Access::Manage).await?).await?;
         let (mut runs, mut spec) = (false, None);
-        let remains = |vm: &Vm| vm.spec.is_some() || vm.sides.is_empty();
+        let remains = |vm: &Vm| vm.spec.is_some() || vm.replicas.is_empty();
         managed
             .remove(&args.vm, remains, async |managed| {
                 let view = managed.view()?;
                 let vm = managed.vm(&view, &args.vm)?;
-                (runs, spec) = (!vm.sides.is_empty(), vm.spec.clone());
+                (runs, spec) = (!vm.replicas.is_empty(), vm.spec.clone());
                 ensure!(vm.spec.is_some() || !runs, "`{}` runs and is not managed by an agent: stop it first", args.vm);
                 Ok(managed.writer.forget(&view, &args.vm, vm).await?)
             })

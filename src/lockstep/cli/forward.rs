@@ -17,7 +17,7 @@ use super::args::cluster::ClusterArgs;
 use super::args::hosts::Hosts;
 
 /// How long the first host may take to answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Open ports on this machine that lead to a guest, wherever it runs. Example: `lockstep forward db 5432`
 ///
@@ -61,7 +61,7 @@ pub fn run(args: ForwardArgs) -> anyhow::Result<ExitCode> {
         let target = args.hosts.find(Access::Control).await?;
         let vm = target.registered_name().map(String::from);
         let entry = Entry::start(entry::Hosts::Consoles { addresses: target.follow().await?, vm })?;
-        entry.reach(PATIENCE).await.map_err(|reasons| anyhow!("cannot forward: {reasons}"))?;
+        entry.reach(TIMEOUT).await.map_err(|reasons| anyhow!("cannot forward: {reasons}"))?;
         let mut signals = Signals::catch()?;
         lockstep_hypervisor::output::messages::write_in_background();
         listeners.iter().for_each(|listener| note!("{listener}"));

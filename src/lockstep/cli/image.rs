@@ -127,7 +127,7 @@ pub fn run(args: ImageArgs) -> anyhow::Result<ExitCode> {
 /// Runs `lockstep pull`.
 pub(super) fn pull(args: PullArgs) -> anyhow::Result<()> {
     let (Pulled { name, digest, .. }, root) = pull::get(&args.name, Policy::Always)?;
-    // This adds it to the index, in which a backup and a replay look for it.
+    // This adds it to the index, in which a standby and a replay look for it.
     lockstep_machine::machine::root_image::open(&root)?;
     Ok(super::print(&if args.quiet { format!("{name}\n") } else { format!("{name} {digest}\n") })?)
 }

@@ -91,7 +91,7 @@ use self::args::docker_habits;
 
 /// Exit status: the command failed, or the request is not possible.
 pub const FAILED: u8 = 1;
-/// Exit status: a replay or a backup has diverged from the log.
+/// Exit status: a replay or a standby has diverged from the log.
 pub const DIVERGED: u8 = 3;
 
 /// A virtual machine that survives the death of its host, by deterministic replay.

@@ -16,7 +16,7 @@ use super::args::cluster::ClusterArgs;
 /// Move a running VM to other hosts, for example before maintenance.
 ///
 /// Its state is transferred while it runs, and the roles change by a planned switch, so clients see a pause of some
-/// milliseconds. The old backup leaves as soon as the new one has started. From then until the state has been
+/// milliseconds. The old standby leaves as soon as the new one has started. From then until the state has been
 /// transferred, the VM is not protected. So move a VM only while everything else works.
 ///
 /// The VM is moved once. After a later failure, the agents choose the best hosts again.
@@ -30,7 +30,7 @@ pub struct PlaceArgs {
     /// The host that is to run the VM; by default the one that runs it now
     #[arg(long, value_name = "HOST", required_unless_present = "backup")]
     primary: Option<String>,
-    /// The host for its backup; by default any suitable one
+    /// The host for its standby; by default any suitable one
     #[arg(long, value_name = "HOST")]
     backup: Option<String>,
     /// Do not wait until the VM has moved
@@ -67,20 +67,20 @@ fn check(args: &PlaceArgs, view: &View, vm: &Vm) -> anyhow::Result<Wish> {
     let name = &args.vm;
     let spec = &vm.spec.as_ref().context("it is not managed by the agents")?.is;
     let Some(runner) = vm.runner() else { bail!("no host runs `{name}` at the moment (lockstep vms)") };
-    ensure!(spec.backups > 0, "`{name}` has no backup, which a move needs: lockstep protect {name} --backups 1");
+    ensure!(spec.standbys > 0, "`{name}` has no standby, which a move needs: lockstep protect {name} --backups 1");
     let primary = args.primary.clone().unwrap_or_else(|| runner.host.clone());
     if args.backup.as_ref() == Some(&primary) {
-        bail!("the primary and its backup cannot be on the same host, {primary}");
+        bail!("the primary and its standby cannot be on the same host, {primary}");
     }
     let times = Times::default();
     let fitting = Fitting { view, times: &times };
     for host in std::iter::once(&primary).chain(&args.backup) {
-        let has_part = vm.sides.iter().any(|replica| replica.host == *host);
+        let has_part = vm.replicas.iter().any(|replica| replica.host == *host);
         let known = view.hosts.get(host).is_some_and(|host| host.record.is_some());
         if !has_part || !known {
             let wanted = Wanted { vm: name, spec, other: None };
             fitting.fits(&wanted, host).with_context(|| format!("`{name}` cannot be moved to {host}"))?;
         }
     }
-    Ok(Wish { primary, backup: args.backup.clone() })
+    Ok(Wish { primary, standby: args.backup.clone() })
 }

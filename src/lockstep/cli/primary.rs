@@ -1,4 +1,4 @@
-//! `lockstep primary`: runs a guest, and sends its log to a backup.
+//! `lockstep primary`: runs a guest, and sends its log to a standby.
 
 use std::process::ExitCode;
 
@@ -24,13 +24,13 @@ use super::args::launch::{LaunchArgs, TimeArgs};
 use super::args::pair::PairArgs;
 use super::args::protection::{ReleaseArgs, SnapshotArgs, method};
 use super::launch::devices::{disk_of, open_disk, open_port_of};
-use super::launch::replica::{channel_runtime, run_side, with_exit_report};
+use super::launch::replica::{channel_runtime, run_replica, with_exit_report};
 use crate::boot::{boot, processor};
 
-/// Run a guest as the primary of a pair: waits for a backup, then boots the guest. Later, a new backup can join at any
+/// Run a guest as the primary of a pair: waits for a standby, then boots the guest. Later, a new standby can join at any
 /// time.
 ///
-/// The guest's output leaves this host only after the backup has received everything that led to it. When the backup is
+/// The guest's output leaves this host only after the standby has received everything that led to it. When the standby is
 /// lost, the primary wins the VM's register at the arbiter and continues alone.
 #[derive(Clone, Debug, clap::Args)]
 // Two VMs with the same name would prevent each other's failover. So the name has no default here.
@@ -46,7 +46,7 @@ pub struct PrimaryArgs {
     keep: KeepArgs,
     #[command(flatten)]
     snapshots: SnapshotArgs,
-    /// Address on which backups connect for the logging channel
+    /// Address on which standbys connect for the logging channel
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7700")]
     channel: String,
     /// Address of the other host's logging channel (or of several hosts: ADDR,ADDR), for `--rejoin`
@@ -54,16 +54,16 @@ pub struct PrimaryArgs {
     peer: Vec<String>,
     #[command(flatten)]
     times: TimeArgs,
-    /// Boot the guest at once, without waiting for a backup
+    /// Boot the guest at once, without waiting for a standby
     #[arg(long)]
     start_alone: bool,
-    /// Take backups with any processor and back end. They need release 0.6, and the instruction sets of --cpu
+    /// Take standbys with any processor and back end. They need release 0.6, and the instruction sets of --cpu
     ///
-    /// With a backup that differs from this host, the pair works as with --verify-outputs, unless both hosts have
+    /// With a standby that differs from this host, the pair works as with --verify-outputs, unless both hosts have
     /// --allow-other-cpu.
     #[arg(long, conflicts_with_all = ["kernel", "previous_machine"])]
     any_cpu: bool,
-    /// How the backup gets the state of the guest: `replay`, `checkpoint=MS` with the time between two checkpoints, or
+    /// How the standby gets the state of the guest: `replay`, `checkpoint=MS` with the time between two checkpoints, or
     /// `checkpoint=on-demand`, which --kernel implies
     ///
     /// `replay`: it executes the same guest from a log of its events. The guest's outputs wait for well below a
@@ -74,7 +74,7 @@ pub struct PrimaryArgs {
     #[arg(long, value_name = "METHOD", value_parser = method, default_value_t)]
     #[arg(default_value_if("kernel", ArgPredicate::IsPresent, &*Protection::STOCK_METHOD.to_string().leak()))]
     protect: Method,
-    /// Let storage nodes (`lockstep store`) keep the VM's log, beside a backup or instead of one: W/N, such as 2/3
+    /// Let storage nodes (`lockstep store`) keep the VM's log, beside a standby or instead of one: W/N, such as 2/3
     ///
     /// An entry of the log is durable when W of N nodes have it. If all hosts of the VM are lost, `lockstep restore`
     /// starts it again as it was. The arbiter knows the nodes.
@@ -104,10 +104,10 @@ impl PrimaryArgs {
         }
         let log = self.log_quorum.map(|quorum| MachineLog { quorum, release_on: self.release.release_on() });
         if self.any_cpu && log.is_some_and(|log| log.release_on == ReleaseOn::Quorum) {
-            bail!("--any-cpu excludes --release-on quorum, which ignores the backup");
+            bail!("--any-cpu excludes --release-on quorum, which ignores the standby");
         }
         if let Some(what) = self.release.given().filter(|what| log.is_none() && *what != ReleaseOn::Backup) {
-            note!("warning: --release-on {what} has no effect without --log-quorum: outputs wait only for the backup");
+            note!("warning: --release-on {what} has no effect without --log-quorum: outputs wait only for the standby");
         }
         let protection = Protection { method: self.protect, log, ..self.times.protection() };
         Ok(Launch { protection: Some(protection), ..self.machine.launch()? })
@@ -126,14 +126,14 @@ fn primary(args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
     let keeping = args.pair.begin(disk_of(&launch), &args.keep, name)?;
     if let Some(disk) = new_disk {
         lockstep_hypervisor::process::runtime()?.block_on(volumes::provide_replicated(&args.pair.arbiter, &named))?;
-        note!("a backup needs --disk {}", disk.spelling());
+        note!("a standby needs --disk {}", disk.spelling());
     }
     let protection = launch.protection.unwrap_or_default();
     let mut settings = Settings { start_alone: args.start_alone, ..args.times.settings_for(protection)? };
     let disk = open_disk(disk_of(&launch), &named, Owner::Pair(name), Some(&args.pair.arbiter))?;
     let mut boot = boot(name, &launch, disk.as_deref(), Unkept::Warn)?;
     if !args.any_cpu && !launch.options.pair.verifies_outputs {
-        // The backup may be of release 0.5.
+        // The standby may be of release 0.5.
         boot.cpuid = processor(&launch, Revision::V5)?;
     }
     if args.pair.rejoin && args.peer.is_empty() {
@@ -180,7 +180,7 @@ fn primary(args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
                 despite_election(|| opened.0.start_of(name)).context("cannot ask the arbiter for removed VMs")?;
         }
         let register = register.filter(|claim| !claim.is_placeholder());
-        // A host that comes back as a backup boots nothing.
+        // A host that comes back as a standby boots nothing.
         let boots = !(args.pair.rejoin && register.is_some());
         let new_log = match protection.log.filter(|_| boots) {
             Some(MachineLog { quorum, .. }) => {
@@ -195,7 +195,7 @@ fn primary(args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
             args.pair.host_config(name, opened, &cpu, settings, plugged, ends).await?;
         config.new_log = new_log;
         if let Some(entry) = &mut listing.entry {
-            entry.side.memory_mib = Some(boot.memory_bytes >> 20);
+            entry.replica.memory_mib = Some(boot.memory_bytes >> 20);
         }
         listing.has_address(launch.options.vm.address.as_ref());
         listing.has_image(boot.root.filter(|_| boots));
@@ -206,7 +206,7 @@ fn primary(args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
         let start = match register {
             Some(claim) if args.pair.rejoin => {
                 note!(
-                    "`{name}` was last run by {} (generation {}): waiting for {} as a backup; console {console} (to \
+                    "`{name}` was last run by {} (generation {}): waiting for {} as a standby; console {console} (to \
                      boot the guest anew, start without --rejoin)",
                     claim.host_name,
                     claim.generation,
@@ -221,6 +221,6 @@ fn primary(args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
         };
         config.control.set_settings(args.handed.settings(launch.options.pair.clone()));
         args.snapshots.apply(&config.control);
-        run_side(config, control, start, listing, keeping).await
+        run_replica(config, control, start, listing, keeping).await
     })
 }

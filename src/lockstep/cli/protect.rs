@@ -40,8 +40,8 @@ use super::args::pull::{self, ContainerImageArgs, Policy};
 /// root=/dev/vda`. Both files are sent to the hosts. It gets checkpoints, no log, and `--restart on-failure`.
 ///
 /// For a VM that was started by hand (`lockstep primary`) and is listed by `lockstep vms`: `lockstep protect web`
-/// starts a backup for it, and a new one whenever that is lost. (If the VM has a disk, use `--disk` to tell where a
-/// backup finds it.)
+/// starts a standby for it, and a new one whenever that is lost. (If the VM has a disk, use `--disk` to tell where a
+/// standby finds it.)
 ///
 /// For a VM that the agents manage already: changes the given options and keeps the others. `--env` changes one
 /// variable, and `--unset` removes a setting. Changes to the guest, its devices and its times take effect at its next
@@ -112,11 +112,11 @@ pub struct ProtectArgs {
     /// Number of backups: 1, or 0 for a VM that the agents only start
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=1))]
     backups: Option<u32>,
-    /// How the backup gets the state of the guest: `replay`, `checkpoint=MS` or `checkpoint=on-demand` (see
+    /// How the standby gets the state of the guest: `replay`, `checkpoint=MS` or `checkpoint=on-demand` (see
     /// `lockstep primary --help`). Only for a VM that is to boot
     #[arg(long, value_name = "METHOD", value_parser = method)]
     protect: Option<Method>,
-    /// Let storage nodes (`lockstep store`, with the same arbiter) keep the VM's log, beside a backup or instead of
+    /// Let storage nodes (`lockstep store`, with the same arbiter) keep the VM's log, beside a standby or instead of
     /// one: W/N, such as 2/3, 3/5, or 4/6 over three sites. Only for a VM that is to boot
     ///
     /// An entry of the log is durable when W of N nodes have it. In a cluster that `lockstep cluster init` has made,
@@ -131,10 +131,10 @@ pub struct ProtectArgs {
     /// The host on which the VM starts
     #[arg(long, value_name = "HOST")]
     primary: Option<String>,
-    /// The host of the first backup
+    /// The host of the first standby
     #[arg(long, value_name = "HOST")]
     backup: Option<String>,
-    /// VMs that must not share a host with this one, neither as primary nor as backup
+    /// VMs that must not share a host with this one, neither as primary nor as standby
     #[arg(long, value_name = "VM,…", value_delimiter = ',')]
     avoid: Vec<String>,
     /// Use only hosts with this label (`lockstep agent --label`); may be given several times
@@ -248,11 +248,11 @@ impl ProtectArgs {
             log: self.log_quorum,
             release_on: self.release.given(),
             keep: self.keep.change(),
-            backups: self.backups,
+            standbys: self.backups,
             restart: self.restart,
             allow_other_cpu: self.allow_other_cpu.as_ref().map(|allow| allow == "yes"),
             primary: self.primary.clone(),
-            backup: self.backup.clone(),
+            standby: self.backup.clone(),
             avoid: (!self.avoid.is_empty()).then(|| avoid.collect()),
             require: self.require.iter().cloned().collect(),
         };

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::args::hosts::Hosts;
 
 /// How long a host may take to answer.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Each host checks the register again within this time.
 const SEEN_WITHIN: Duration = Duration::from_secs(10);
@@ -60,7 +60,7 @@ pub fn run(args: RegisterArgs) -> anyhow::Result<ExitCode> {
         let ports = Ports { addresses: &target.addresses().await?, vm: target.registered_name() };
         let mut lost: Option<(String, Claim)> = None;
         for port @ Port { address, .. } in ports.iter() {
-            let status = port.status(PATIENCE).await?;
+            let status = port.status(TIMEOUT).await?;
             let RegisterStatus::Gone { expected: generation, .. } = register_of(&status) else {
                 bail!("{address}: {}: the register is not lost", register_of(&status));
             };
@@ -92,7 +92,7 @@ pub fn run(args: RegisterArgs) -> anyhow::Result<ExitCode> {
         let until = Instant::now() + SEEN_WITHIN;
         for port @ Port { address, .. } in ports.iter() {
             // If a host has lost its partner, it now continues, or ends if the partner has won the VM.
-            while let Ok(status) = port.status(PATIENCE).await {
+            while let Ok(status) = port.status(TIMEOUT).await {
                 match register_of(&status) {
                     RegisterStatus::Held | RegisterStatus::Taken { .. } => break,
                     RegisterStatus::Gone { .. } | RegisterStatus::Unknown if Instant::now() < until => {}
@@ -101,7 +101,7 @@ pub fn run(args: RegisterArgs) -> anyhow::Result<ExitCode> {
                              Until this is fixed, no failover is possible"
                     ),
                 }
-                sleep(PATIENCE / 10).await;
+                sleep(TIMEOUT / 10).await;
             }
         }
         super::print(&format!("restored the register of `{vm}` in {uri}, with generation {}\n", claim.generation))?;

@@ -32,7 +32,7 @@ use super::args::protection::{ReleaseArgs, SnapshotArgs};
 use super::args::publish::PublishArgs;
 use super::args::settings::SettingArgs;
 use super::launch::devices::{disk_of, open_disk, open_port};
-use super::launch::replica::{channel_runtime, run_side, with_exit_report};
+use super::launch::replica::{channel_runtime, run_replica, with_exit_report};
 use super::launch::solo;
 use super::replay::moment;
 use super::volume::CatalogueArgs;
@@ -82,7 +82,7 @@ pub struct RestoreArgs {
     /// The root image of the Linux program in the guest. Not needed if this host has used the image before
     #[arg(long, value_name = "IMAGE")]
     root: Option<PathBuf>,
-    /// Address on which a backup connects
+    /// Address on which a standby connects
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7700")]
     channel: String,
     /// Address of another host's logging channel (or of several: ADDR,ADDR), for `--rejoin`
@@ -214,6 +214,6 @@ fn restore(args: RestoreArgs, launch: Launch, keeping: Option<Keeping>) -> anyho
         );
         config.control.set_settings(args.handed.settings(args.settings.0.clone()));
         args.snapshots.apply(&config.control);
-        run_side(config, control, Start::MachineLog, listing, keeping).await
+        run_replica(config, control, Start::MachineLog, listing, keeping).await
     })
 }

@@ -1,4 +1,4 @@
-//! `lockstep run`: runs a guest on this host, without a backup.
+//! `lockstep run`: runs a guest on this host, without a standby.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

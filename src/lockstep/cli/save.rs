@@ -8,11 +8,11 @@ use lockstep_hypervisor::console_port::wire::Command;
 use super::args::hosts::{Hosts, operate};
 
 /// How long a host may take to write a recording, with all of the guest's memory.
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Save what a VM has kept of its run (`--keep-last`) as a recording, for `lockstep debug`.
 ///
-/// The recording stays on the host that has kept it, which in a pair is mostly the backup.
+/// The recording stays on the host that has kept it, which in a pair is mostly the standby.
 #[derive(Clone, Debug, clap::Args)]
 pub struct SaveArgs {
     #[command(flatten)]
@@ -21,5 +21,5 @@ pub struct SaveArgs {
 
 /// Runs `lockstep save`.
 pub fn run(args: SaveArgs) -> anyhow::Result<ExitCode> {
-    operate(&args.hosts, Command::Save, PATIENCE)
+    operate(&args.hosts, Command::Save, TIMEOUT)
 }

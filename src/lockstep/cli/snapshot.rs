@@ -38,7 +38,7 @@ pub struct SnapshotArgs {
 }
 
 /// How long the host may send nothing.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs `lockstep snapshot`.
 pub fn run(args: SnapshotArgs) -> anyhow::Result<ExitCode> {
@@ -103,7 +103,7 @@ fn take(port: Port<'_>, mut out: &File) -> anyhow::Result<Taken> {
     };
     let answer = runtime()?.block_on(async {
         tokio::select! {
-            answer = port.snapshot(PATIENCE, write) => Ok(answer?),
+            answer = port.snapshot(TIMEOUT, write) => Ok(answer?),
             _ = process::signalled() => bail!("stopped before the snapshot was complete"),
         }
     })?;

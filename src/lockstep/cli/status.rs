@@ -71,7 +71,7 @@ impl std::fmt::Display for Shown<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}", self.status)?;
         if self.pair.verifies_outputs {
-            write!(f, "\n{:<14} leave when the backup has reproduced them", "outputs")?;
+            write!(f, "\n{:<14} leave when the standby has reproduced them", "outputs")?;
         }
         for shortage in Shortage::all(self.status, self.guest_memory, Some(self.volume_inodes)) {
             write!(f, "\n{:<14} {shortage}", "notice")?;
@@ -82,7 +82,7 @@ impl std::fmt::Display for Shown<'_> {
 }
 
 /// How long a host may take to answer.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs `lockstep status`.
 pub fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
@@ -103,7 +103,7 @@ pub fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
             let (mut failed, mut answered) = (None, false);
             let addresses = consoles.borrow().clone();
             for address in &addresses {
-                let status = Port { address, vm }.status(PATIENCE).await;
+                let status = Port { address, vm }.status(TIMEOUT).await;
                 answered |= status.is_ok();
                 match status {
                     Ok(status) if args.json => text += &serde_json::to_string(&Shown::of(&status))?,

@@ -34,7 +34,7 @@ use tokio::time::{sleep, timeout};
 use super::args::hosts::address;
 use super::args::http::HttpArgs;
 use super::args::listen::{listen, wait_for_predecessor};
-use super::volume::{CatalogueArgs, NODE_PATIENCE, state_of};
+use super::volume::{CatalogueArgs, NODE_TIMEOUT, state_of};
 
 /// The time between two attempts of a new disk to replace a lost one.
 const NUMBER_PAUSE: Duration = Duration::from_secs(1);
@@ -215,7 +215,7 @@ fn node_runtime() -> std::io::Result<tokio::runtime::Runtime> {
 /// Whether the node at `address` can take writes, and its metrics.
 async fn report(address: String) -> Report {
     let mut metrics = Metrics::default();
-    let (state, disk) = match timeout(NODE_PATIENCE, link::health(Some(address))).await {
+    let (state, disk) = match timeout(NODE_TIMEOUT, link::health(Some(address))).await {
         Ok(Ok(health)) => health,
         Ok(Err(error)) => return Report { ready: Err(error.to_string()), metrics },
         Err(_) => return Report { ready: Err("the node does not answer".into()), metrics },

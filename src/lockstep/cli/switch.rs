@@ -7,10 +7,10 @@ use lockstep_hypervisor::control::commands::SWITCH_PATIENCE;
 
 use super::args::hosts::{Hosts, operate};
 
-/// Swap the roles of a pair: the backup becomes the primary, and the primary its backup.
+/// Swap the roles of a pair: the standby becomes the primary, and the primary its standby.
 ///
 /// The guest's connections stay open, and clients see a pause of some milliseconds. Before maintenance of a host,
-/// switch, and then stop the backup there.
+/// switch, and then stop the standby there.
 #[derive(Clone, Debug, clap::Args)]
 pub struct SwitchArgs {
     #[command(flatten)]

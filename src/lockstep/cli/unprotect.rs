@@ -1,4 +1,4 @@
-//! `lockstep unprotect`: has the agents remove the backup of a VM.
+//! `lockstep unprotect`: has the agents remove the standby of a VM.
 
 use std::process::ExitCode;
 
@@ -8,9 +8,9 @@ use lockstep_spec::VmSpec;
 
 use super::args::cluster::ClusterArgs;
 
-/// Remove the backup of a VM. The VM continues to run without protection.
+/// Remove the standby of a VM. The VM continues to run without protection.
 ///
-/// `lockstep protect VM --backups 1` starts a backup again. To stop a VM, use `lockstep stop VM`. To stop only its
+/// `lockstep protect VM --backups 1` starts a standby again. To stop a VM, use `lockstep stop VM`. To stop only its
 /// management by the agents, use `lockstep forget VM`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct UnprotectArgs {
@@ -19,11 +19,11 @@ pub struct UnprotectArgs {
     vm: String,
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// Keep the backup, and only end the VM's management by the agents. Unlike `lockstep forget`, this also keeps the
+    /// Keep the standby, and only end the VM's management by the agents. Unlike `lockstep forget`, this also keeps the
     /// generation and the events of a VM that does not run
     #[arg(long)]
     forget: bool,
-    /// Do not wait until the backup is gone
+    /// Do not wait until the standby is gone
     #[arg(long)]
     no_wait: bool,
 }
@@ -44,7 +44,7 @@ pub fn run(args: UnprotectArgs) -> anyhow::Result<ExitCode> {
     let until = (!args.no_wait).then_some(Until::AsSpecified);
     order(&args.cluster.arbiter, &args.vm, until, async |managed| {
         let (spec, _) = managed.specified(&args.vm)?;
-        let alone = VmSpec { backups: 0, ..spec.is };
+        let alone = VmSpec { standbys: 0, ..spec.is };
         Ok(managed.writer.specify(&args.vm, (&alone, Some(spec.version)), None).await?)
     })
 }

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use lockstep_cluster::state::View;
-use lockstep_cluster::state::reader::look_through;
+use lockstep_cluster::state::reader::read_current_over;
 use lockstep_health::versions::{Kind, ProcessVersion};
 use lockstep_health::{kernels, versions};
 use lockstep_hypervisor::process::runtime;
@@ -14,7 +14,7 @@ use super::args::cluster::ClusterArgs;
 use super::tables::Table;
 use super::volume::CatalogueArgs;
 
-/// List the version of each arbiter, agent, storage node, primary and backup of a cluster.
+/// List the version of each arbiter, agent, storage node, primary and standby of a cluster.
 ///
 /// A process keeps its version when the program's file is replaced. So this shows what an upgrade has left to do.
 ///
@@ -38,7 +38,7 @@ pub fn run(args: VersionsArgs) -> anyhow::Result<ExitCode> {
         let line = |process: &ProcessVersion| {
             let mut object = json!(process);
             object["release"] = json!(process.release());
-            let vm = process.name.as_ref().filter(|_| matches!(process.kind, Kind::Primary | Kind::Backup));
+            let vm = process.name.as_ref().filter(|_| matches!(process.kind, Kind::Primary | Kind::Standby));
             let booted_by = vm.and_then(|vm| guests.get(vm));
             object["booted_by"] = json!(booted_by.and_then(|it| it.text()));
             object["needs_restart"] = json!(booted_by.and_then(|it| it.is_older_than(own)));
@@ -63,7 +63,7 @@ pub fn run(args: VersionsArgs) -> anyhow::Result<ExitCode> {
 
 async fn ask(cluster: &ClusterArgs) -> anyhow::Result<(View, Vec<ProcessVersion>)> {
     let sessions = cluster.open()?;
-    let view = look_through(&sessions).await?;
+    let view = read_current_over(&sessions).await?;
     let mut all = versions::of_records(&view);
     let catalogue = CatalogueArgs { arbiter: cluster.arbiter.clone() }.read().await?.newest();
     all.extend(versions::of_servers(cluster.arbiter.servers(), &catalogue.catalogue).await);

@@ -71,7 +71,7 @@ fn of_cluster(listing: &Listing) -> String {
     let table: Table<13> = vms_table(&seen.view, &seen.figures, health).beside(summaries);
     let addresses = String::from_iter(seen.addresses.iter().map(|(name, ip)| format!("{name}: at {ip}\n")));
     let verified = seen.pairs.iter().filter(|(_, pair)| pair.verifies_outputs);
-    let verified = String::from_iter(verified.map(|(name, _)| format!("{name}: its backup verifies its outputs\n")));
+    let verified = String::from_iter(verified.map(|(name, _)| format!("{name}: its standby verifies its outputs\n")));
     format!("{table}{addresses}{verified}{}", findings(health))
 }
 

@@ -16,9 +16,9 @@ use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::units;
 use lockstep_operations::volumes::histories::Copies;
 use lockstep_operations::volumes::{
-    CHAIN_PATIENCE, COPIES, Local, POLL_PAUSE, health_of, histories, least_used, unreachable, wait_for_chain,
+    CHAIN_TIMEOUT, COPIES, Local, POLL_PAUSE, health_of, histories, least_used, unreachable, wait_for_chain,
 };
-pub use lockstep_operations::volumes::{NODE_PATIENCE, state_of};
+pub use lockstep_operations::volumes::{NODE_TIMEOUT, state_of};
 use lockstep_store::catalogue::{Known, SizedBy, VolumeRecord};
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::chain::node::Standing;
@@ -346,7 +346,7 @@ async fn change_snapshots(args: &CatalogueArgs, name: &str, snapshot: &str, is_n
         served(&known).await;
         anyhow::Ok(())
     };
-    match timeout(CHAIN_PATIENCE, listed).await {
+    match timeout(CHAIN_TIMEOUT, listed).await {
         Ok(listed) => listed,
         Err(_) => {
             note!("the storage nodes have done it, but not listed it yet (see lockstep volume list)");
@@ -361,7 +361,7 @@ async fn served(known: &Known) {
     let mut waiting = JoinSet::new();
     for address in newest.catalogue.nodes.values().map(|node| node.address.clone()) {
         let number = newest.number;
-        waiting.spawn(timeout(NODE_PATIENCE, async move {
+        waiting.spawn(timeout(NODE_TIMEOUT, async move {
             while link::state(Some(address.clone())).await.is_ok_and(|state| state.catalogue < number) {
                 sleep(POLL_PAUSE).await;
             }

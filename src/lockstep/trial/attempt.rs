@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use lockstep_machine::machine::{Backend, processors};
-use lockstep_testbed::LOOK_EVERY;
+use lockstep_testbed::POLL_INTERVAL;
 use lockstep_testbed::pair::words;
 use lockstep_testbed::process::{confine, lockstep};
 use nix::libc::{SIGHUP, SIGINT, SIGKILL, SIGTERM, SIGXCPU, SIGXFSZ};
@@ -97,7 +97,7 @@ impl Attempt<'_> {
         let (mut child, began) = (command.spawn().context("cannot start a process")?, Instant::now());
         let mut status = child.try_wait()?;
         while status.is_none() && began.elapsed() < self.timeout {
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
             status = child.try_wait()?;
         }
         if status.is_none() {

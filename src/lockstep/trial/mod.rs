@@ -29,7 +29,7 @@ const MAX_SLOWDOWN: u32 = 20;
 const PAUSES: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(600)];
 
 /// The result of a trial.
-pub(crate) enum Verdict {
+pub(crate) enum TrialOutcome {
     /// With what the replay has printed, if it has just run.
     Passed(String),
     Failed(FailedTrial),
@@ -38,21 +38,21 @@ pub(crate) enum Verdict {
 }
 
 /// Runs the trial, and stores its verdict.
-pub(crate) fn run(trials: &Trials, backend: Backend, timeout: Duration) -> Verdict {
+pub(crate) fn run(trials: &Trials, backend: Backend, timeout: Duration) -> TrialOutcome {
     let miss = match judge(backend, timeout, attempt, vcpu::is_kvm_busy) {
         Ok(result) => {
             if let Err(error) = trials.pass(backend) {
                 tracing::info!(%error, "the trial has passed, but must be repeated next time");
             }
-            return Verdict::Passed(result);
+            return TrialOutcome::Passed(result);
         }
-        Err((miss, false)) => return Verdict::Open(miss.reason),
+        Err((miss, false)) => return TrialOutcome::Open(miss.reason),
         Err((miss, true)) => miss,
     };
     let files = [miss.files, evidence::files()].concat();
     let stored = trials.fail(backend, &miss.reason, &files).inspect_err(|error| note!("cannot store a trial: {error}"));
     let file = stored.ok().map(|path| path.display().to_string());
-    Verdict::Failed(FailedTrial { backend: backend.to_string(), reason: miss.reason, file, falls_back: false })
+    TrialOutcome::Failed(FailedTrial { backend: backend.to_string(), reason: miss.reason, file, falls_back: false })
 }
 
 /// The error has the last attempt of `backend`, and whether that is to blame.
@@ -79,19 +79,20 @@ fn judge(
 }
 
 /// The stored verdict, or else a new one.
-fn verdict(trials: &Trials, backend: Backend) -> Verdict {
+fn verdict(trials: &Trials, backend: Backend) -> TrialOutcome {
     match trials.failure(backend) {
-        Some(failure) => Verdict::Failed(failure),
-        None if trials.has_passed(backend) => Verdict::Passed(String::new()),
+        Some(failure) => TrialOutcome::Failed(failure),
+        None if trials.has_passed(backend) => TrialOutcome::Passed(String::new()),
         None => run(trials, backend, TIMEOUT),
     }
 }
 
 /// Gets the verdict on this process's back end, and announces a failure. If it `may_fall_back`, that is KVM.
-pub(crate) fn prove(trials: &Trials, backend: Backend, may_fall_back: bool) -> Verdict {
+pub(crate) fn prove(trials: &Trials, backend: Backend, may_fall_back: bool) -> TrialOutcome {
     let mut verdict = verdict(trials, backend);
-    if let Verdict::Failed(failure) = &mut verdict {
-        failure.falls_back = may_fall_back && !matches!(self::verdict(trials, Backend::Process), Verdict::Failed(_));
+    if let TrialOutcome::Failed(failure) = &mut verdict {
+        failure.falls_back =
+            may_fall_back && !matches!(self::verdict(trials, Backend::Process), TrialOutcome::Failed(_));
         note!("{failure}");
         trials::set_failure(failure.clone());
     }
@@ -106,9 +107,9 @@ pub(crate) fn keep_trying(trials: Trials, backend: Backend, may_fall_back: bool)
             std::thread::sleep(pause);
             pause = longest.min(2 * pause);
             match prove(&trials, backend, may_fall_back) {
-                Verdict::Open(_) => {}
-                Verdict::Passed(_) => return note!("the back end `{backend}` has passed the trial of replay"),
-                Verdict::Failed(_) => return,
+                TrialOutcome::Open(_) => {}
+                TrialOutcome::Passed(_) => return note!("the back end `{backend}` has passed the trial of replay"),
+                TrialOutcome::Failed(_) => return,
             }
         }
     };

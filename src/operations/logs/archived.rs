@@ -8,7 +8,7 @@ use lockstep_cluster::files::{Directory, FilesError};
 use lockstep_hypervisor::console::archive::{self, MAX_FILE_BYTES, Run};
 use tokio::time::timeout;
 
-use super::{LIST_PATIENCE, Listing, read};
+use super::{LIST_TIMEOUT, Listing, read};
 
 /// The runs of all hosts. They may overlap each other, and the segments.
 #[derive(Default)]
@@ -31,7 +31,7 @@ impl Archived {
     }
 
     async fn fetch(&mut self, address: &str, vm: &str, container: &str) -> Result<(), FilesError> {
-        let all = timeout(LIST_PATIENCE, files::list(address, Directory::Logs(vm.into()))).await;
+        let all = timeout(LIST_TIMEOUT, files::list(address, Directory::Logs(vm.into()))).await;
         let mut own = BTreeSet::from_iter(all.map_err(io::Error::from)??.into_iter().map(|it| (it.name, it.bytes)));
         own.retain(|(name, _)| archive::is_file_of(name, container));
         let fetched = self.fetched.entry(address.into()).or_default();

@@ -24,7 +24,7 @@ use self::unstored::Unstored;
 pub use super::console_output::keep_last_lines;
 
 /// How long an agent may take for its list. One that has just died is still in the records.
-const LIST_PATIENCE: Duration = Duration::from_secs(3);
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A segment on a host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,7 +59,7 @@ impl Listing {
             let (address, directory) = (record.control.clone(), Directory::Logs(vm.into()));
             asked.spawn(async move {
                 let Some(address) = address else { return Err((host, "its agent is of an older release".to_owned())) };
-                match timeout(LIST_PATIENCE, files::list(&address, directory)).await {
+                match timeout(LIST_TIMEOUT, files::list(&address, directory)).await {
                     Ok(Ok(files)) => Ok((host, address, files)),
                     Ok(Err(error)) => Err((host, error.to_string())),
                     Err(_) => Err((host, "it does not answer".into())),

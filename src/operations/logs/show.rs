@@ -19,7 +19,7 @@ use crate::orders::Managed;
 /// The time between two questions to the agents.
 pub(super) const PAUSE: Duration = Duration::from_millis(250);
 /// How long after the end of a guest `lockstep update` may take to let the next one boot.
-const UPDATE_PATIENCE: Duration = Duration::from_secs(10);
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A longer line with a prefix is printed in parts, in bytes.
 const LONGEST_LINE: usize = 16 << 10;
 
@@ -234,11 +234,11 @@ pub async fn show_until(
     loop {
         // Its hosts have stored all its output by then.
         let is_over = is_done
-            || view.vms.get(name).is_none_or(|vm| vm.spec.is_none() || (vm.sides.is_empty() && vm.stays_down()));
+            || view.vms.get(name).is_none_or(|vm| vm.spec.is_none() || (vm.replicas.is_empty() && vm.stays_down()));
         if !is_over {
             has_run = Some(Instant::now());
         }
-        let is_updated = has_changes(&view, name) && has_run.is_some_and(|at| at.elapsed() < UPDATE_PATIENCE);
+        let is_updated = has_changes(&view, name) && has_run.is_some_and(|at| at.elapsed() < UPDATE_TIMEOUT);
         let follows = showing.follows && (is_updated || !is_over);
         match reader.next(&listing).await {
             Ok(Some(pieces)) => {

@@ -9,11 +9,11 @@ use lockstep_hypervisor::console::stored::Piece;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::LIST_PATIENCE;
+use super::LIST_TIMEOUT;
 use crate::console_output::ConsoleOutput;
 
 /// How long the console may take for its output, which is at most 4 MiB.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The console of the replica that runs a VM.
 #[derive(Clone, Debug)]
@@ -29,7 +29,7 @@ pub(super) struct Unstored {
 impl Unstored {
     /// Asks the replica. `None`: it has ended, or is of a release that does not tell.
     pub async fn of(runner: &Replica) -> Result<Option<Self>, String> {
-        match runner.port().status(LIST_PATIENCE).await {
+        match runner.port().status(LIST_TIMEOUT).await {
             Ok(status) => Ok(status.storing.map(|storing| Unstored {
                 vm: runner.vm.clone(),
                 control: runner.control.clone(),
@@ -45,7 +45,7 @@ impl Unstored {
     pub async fn after(&self, (boot, end): (u64, u64)) -> io::Result<Vec<Piece>> {
         let consoles = watch::channel(vec![self.control.clone()]).1;
         let position = if boot == self.end.0 { end } else { 0 };
-        let read = timeout(PATIENCE, ConsoleOutput::attach_at(Some(&self.vm), consoles, position)).await;
+        let read = timeout(TIMEOUT, ConsoleOutput::attach_at(Some(&self.vm), consoles, position)).await;
         let (_, pieces) = read.map_err(anyhow::Error::from).flatten().map_err(|error| {
             io::Error::other(format!("no agent has the newest output, and the console does not give it: {error:#}"))
         })?;

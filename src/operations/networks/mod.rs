@@ -128,10 +128,10 @@ fn memberships(spec: &VmSpec) -> impl Iterator<Item = Membership> + use<> {
 /// The VMs that are in a network, by what `settings` makes of their specifications.
 fn members(view: &View, settings: impl Fn(&VmSpec) -> Option<Membership>) -> Vec<Member> {
     let member = |(name, vm): (&String, &lockstep_cluster::state::Vm)| {
-        let consoles = vm.sides.iter().map(|replica| replica.control.clone()).collect();
+        let consoles = vm.replicas.iter().map(|replica| replica.control.clone()).collect();
         let mut member = Member::new(name.clone(), settings(&vm.spec.as_ref()?.is)?, consoles);
-        // A backup may still take over, to send the guest's last packets.
-        member.has_ended = vm.has_ended() && vm.sides.is_empty();
+        // A standby may still take over, to send the guest's last packets.
+        member.has_ended = vm.has_ended() && vm.replicas.is_empty();
         Some(member)
     };
     view.vms.iter().filter_map(member).collect()

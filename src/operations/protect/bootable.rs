@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context, bail, ensure};
 use lockstep_cluster::files;
 use lockstep_cluster::files::{Directory, image_name, images};
-use lockstep_cluster::scheduling::advice::warn_of_first_backup;
+use lockstep_cluster::scheduling::advice::warn_of_first_standby;
 use lockstep_cluster::scheduling::filter::{Fitting, Wanted};
 use lockstep_cluster::scheduling::times::Times;
 use lockstep_cluster::state::View;
@@ -17,8 +17,8 @@ use lockstep_spec::{Guest, VmSpec};
 use crate::roots::{copy_here, fetch};
 
 /// Checks whether there are suitable hosts, including those that the user has named, for a VM that does not run yet.
-/// `may_lack_backup`: its backup's host may come later.
-pub(super) fn check_hosts(view: &View, vm: &str, spec: &VmSpec, may_lack_backup: bool) -> anyhow::Result<()> {
+/// `may_lack_standby`: its standby's host may come later.
+pub(super) fn check_hosts(view: &View, vm: &str, spec: &VmSpec, may_lack_standby: bool) -> anyhow::Result<()> {
     // Failures with an earlier specification exclude no host.
     let mut view = view.clone();
     if let Some(vm) = view.vms.get_mut(vm) {
@@ -27,19 +27,22 @@ pub(super) fn check_hosts(view: &View, vm: &str, spec: &VmSpec, may_lack_backup:
     let times = Times::default();
     let fitting = Fitting { view: &view, times: &times };
     let wanted = |other| Wanted { vm, spec, other };
-    for (named, other) in [(&spec.primary, None), (&spec.backup, spec.primary.as_deref())] {
+    for (named, other) in [(&spec.primary, None), (&spec.standby, spec.primary.as_deref())] {
         if let Some(host) = named {
             fitting.fits(&wanted(other), host).with_context(|| format!("host {host} cannot run `{vm}`"))?;
         }
     }
-    let primary = fitting.choose(&wanted(spec.backup.as_deref()), spec.primary.as_deref());
+    let primary = fitting.choose(&wanted(spec.standby.as_deref()), spec.primary.as_deref());
     let primary = primary.map_err(|reasons| anyhow::anyhow!("no host can run `{vm}`: {reasons}"))?;
-    if spec.backups > 0
-        && let Err(reasons) = fitting.choose(&wanted(Some(&primary)), spec.backup.as_deref())
+    if spec.standbys > 0
+        && let Err(reasons) = fitting.choose(&wanted(Some(&primary)), spec.standby.as_deref())
     {
-        ensure!(may_lack_backup, "`{vm}` is updated only with a backup (--backups), and no host can be one: {reasons}");
+        ensure!(
+            may_lack_standby,
+            "`{vm}` is updated only with a standby (--backups), and no host can be one: {reasons}"
+        );
         if view.vms.get(vm).is_none_or(|vm| vm.last_winner().is_none()) {
-            warn_of_first_backup(vm, spec, &reasons);
+            warn_of_first_standby(vm, spec, &reasons);
         }
     }
     Ok(())

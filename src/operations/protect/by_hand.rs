@@ -2,7 +2,7 @@
 
 use anyhow::{Context, ensure};
 use lockstep_cluster::state::Vm;
-use lockstep_cluster::state::replica_status::REPLICA_PATIENCE;
+use lockstep_cluster::state::replica_status::REPLICA_TIMEOUT;
 use lockstep_spec::VmSpec;
 use lockstep_spec::card::{Card, Link};
 
@@ -15,8 +15,8 @@ pub(super) struct StartedByHand {
 
 impl StartedByHand {
     pub async fn ask(vm: &Vm) -> anyhow::Result<Self> {
-        let replica = vm.runner().or_else(|| vm.sides.first()).context("no host runs it")?;
-        let status = replica.port().status(REPLICA_PATIENCE).await;
+        let replica = vm.runner().or_else(|| vm.replicas.first()).context("no host runs it")?;
+        let status = replica.port().status(REPLICA_TIMEOUT).await;
         let status = status.context("cannot ask the host that runs it for its settings")?;
         ensure!(status.address.is_none(), "agents cannot adopt a VM with --address: stop it, and let them boot it");
         let memory_mib = status.memory_mib.or(replica.memory_mib).context("its memory is not known yet")?;
@@ -40,7 +40,7 @@ impl StartedByHand {
         );
         ensure!(
             !self.has_disk || wanted.disk.is_some(),
-            "`{name}` has a disk: give the image's path on the backup's host with --disk"
+            "`{name}` has a disk: give the image's path on the standby's host with --disk"
         );
         ensure!(
             self.has_card || wanted.publish.is_empty(),

@@ -29,7 +29,7 @@ impl<'a> Found<'a> {
             "no agent runs in this cluster: start one on each host (lockstep agent)"
         );
         let vm = view.vms.get(name).cloned().unwrap_or_default();
-        let runs = vm.runner().is_some() || vm.sides.iter().any(|replica| replica.role == Role::Waiting);
+        let runs = vm.runner().is_some() || vm.replicas.iter().any(|replica| replica.role == Role::Waiting);
         let by_hand = if vm.spec.is_none() && runs { Some(StartedByHand::ask(&vm).await?) } else { None };
         let running = vm.spec.as_ref().map(|spec| spec.is.clone()).or(by_hand.as_ref().map(StartedByHand::spec));
         Ok(Found { view, name, vm, runs, by_hand, running })

@@ -92,7 +92,7 @@ impl Request<'_> {
 
     /// Sends the image that the next attempt uses.
     async fn send(&self, view: &View, image: Image, file: &Path) -> anyhow::Result<Took> {
-        send(view, &image, file).await?;
+        send(view, self.vm, &image, file).await?;
         let _ = self.sent.set(image);
         Ok(Took::Long)
     }
@@ -111,12 +111,12 @@ impl Request<'_> {
     }
 }
 
-/// Sends an image to the hosts, and shows the progress.
-pub async fn send(view: &View, image: &Image, file: &Path) -> anyhow::Result<()> {
+/// Sends the image of a VM to the hosts, and shows the progress.
+pub async fn send(view: &View, vm: &str, image: &Image, file: &Path) -> anyhow::Result<()> {
     let (bar, receiver) = (progress_bar(image.id.bytes), RefCell::new(String::new()));
     let progress = |host: &str, at| {
         if receiver.replace(host.into()) != host {
-            bar.suspend(|| note!("sending the image to {host} ({})", indicatif::HumanBytes(image.id.bytes)));
+            bar.suspend(|| note!("sending the image of `{vm}` to {host} ({})", indicatif::HumanBytes(image.id.bytes)));
             bar.reset();
         }
         bar.set_position(at);

@@ -110,8 +110,8 @@ pub struct Request<'a> {
     pub restart_policy: Option<RestartPolicy>,
     /// The host of the primary.
     pub primary: Option<&'a str>,
-    /// The host of the backup.
-    pub backup: Option<&'a str>,
+    /// The host of the standby.
+    pub standby: Option<&'a str>,
     /// The image that the hosts have got in an earlier attempt.
     sent: OnceLock<Image>,
     new_volumes: OnceLock<Vec<String>>,
@@ -121,7 +121,7 @@ pub struct Request<'a> {
 impl<'a> Request<'a> {
     /// A change of the VM with this name.
     pub fn new(vm: &'a str, mode: Mode, change: &'a dyn Change) -> Self {
-        let (root, mounts, method, disk, restart_policy, primary, backup, sent, new_volumes, safeguard) =
+        let (root, mounts, method, disk, restart_policy, primary, standby, sent, new_volumes, safeguard) =
             Default::default();
         Request {
             vm,
@@ -133,7 +133,7 @@ impl<'a> Request<'a> {
             disk,
             restart_policy,
             primary,
-            backup,
+            standby,
             sent,
             new_volumes,
             safeguard,
@@ -165,7 +165,7 @@ impl<'a> Request<'a> {
             disk: by.disk.as_ref().map(Disk::spelling),
             restart_policy: by.restart.and_then(|(_, policy)| policy),
             primary: by.primary.as_deref(),
-            backup: by.backup.as_deref(),
+            standby: by.standby.as_deref(),
             ..Request::new(vm, mode, change)
         })
     }
@@ -206,8 +206,8 @@ impl<'a> Request<'a> {
                 return end_restores(name, managed, &found.vm).await.map(|()| Written::Overtaken);
             }
             Mode::BootAnew => modes::boot_anew(&found, wanted)?,
-            Mode::Update => modes::update(&found, wanted, [self.primary, self.backup]).await?,
-            Mode::Rollback => modes::rollback(&found, wanted, [self.primary, self.backup]).await?,
+            Mode::Update => modes::update(&found, wanted, [self.primary, self.standby]).await?,
+            Mode::Rollback => modes::rollback(&found, wanted, [self.primary, self.standby]).await?,
         };
         let spec = spec.with_gateway_label();
         ensure!(spec.to_bytes().len() <= MAX_BYTES, "the specification of `{name}` is longer than {MAX_BYTES} bytes");

@@ -15,7 +15,7 @@ pub(super) struct Records {
     pub placement: Option<Placement>,
 }
 
-/// The hosts of the primary and the backup, if the request names them.
+/// The hosts of the primary and the standby, if the request names them.
 type Hosts<'a> = [Option<&'a str>; 2];
 
 /// What needs a boot waits for the next one, except a log.
@@ -40,7 +40,7 @@ pub(super) fn next_boot(found: &Found, wanted: VmSpec) -> anyhow::Result<Records
         bootable::check_hosts(found.view, name, &wanted, true)?;
     }
     if wanted.guest.is_none() {
-        // It was booted by hand, and these options tell its backups where its devices are.
+        // It was booted by hand, and these options tell its standbys where its devices are.
         (running.disk, running.net) = (wanted.disk.clone(), wanted.net.clone());
     }
     if found.runs && wanted.keep != running.keep {
@@ -73,15 +73,19 @@ pub(super) fn boot_anew(found: &Found, wanted: VmSpec) -> anyhow::Result<Records
 }
 
 /// The next boot follows at once, so the program must not be stopped for one that cannot be.
-pub(super) async fn update(found: &Found<'_>, wanted: VmSpec, [primary, backup]: Hosts<'_>) -> anyhow::Result<Records> {
+pub(super) async fn update(
+    found: &Found<'_>,
+    wanted: VmSpec,
+    [primary, standby]: Hosts<'_>,
+) -> anyhow::Result<Records> {
     let Some(running) = found.running.as_ref().filter(|_| found.runs || !found.is_to_boot()) else {
         return next_boot(found, wanted);
     };
     let (name, stops) = (found.name, found.runs && found.needs_boot_for(&wanted));
     // The hosts that its first boot preferred may be gone.
-    let anywhere = VmSpec { primary: primary.map(String::from), backup: backup.map(String::from), ..wanted.clone() };
-    let lacks_backup = running.backups > 0 && found.vm.condition() == Condition::Unprotected;
-    bootable::check_hosts(found.view, name, &anywhere, !stops || lacks_backup)?;
+    let anywhere = VmSpec { primary: primary.map(String::from), standby: standby.map(String::from), ..wanted.clone() };
+    let lacks_standby = running.standbys > 0 && found.vm.condition() == Condition::Unprotected;
+    bootable::check_hosts(found.view, name, &anywhere, !stops || lacks_standby)?;
     if stops {
         let checked = bootable::check_guest(found.view, running, &wanted).await;
         // As text, so that the exit status is that of a failed update and not `run`'s for a missing program.

@@ -12,7 +12,7 @@ use crate::orders::Managed;
 
 /// Without the VM's identity, and without the hosts that its first boot preferred, which may be gone.
 pub fn portable(saved: &VmSpec) -> VmSpec {
-    VmSpec { id: None, primary: None, backup: None, ..saved.clone() }
+    VmSpec { id: None, primary: None, standby: None, ..saved.clone() }
 }
 
 /// Fails if the VM could not boot with it, beside the VMs that `others` has.

@@ -3,7 +3,7 @@
 use anyhow::{Context, bail, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::state::View;
-use lockstep_cluster::state::reader::look;
+use lockstep_cluster::state::reader::read_current;
 use lockstep_store::catalogue::{Catalogue, Known, VolumeRecord};
 use lockstep_store::users::{self, Use};
 
@@ -28,7 +28,7 @@ pub async fn delete(arbiter: &ArbiterUri, known: &Known, name: &str, force: bool
 /// Fails if a VM is about to take the volume, or has not given it back and still runs or is in the cluster's records.
 pub(super) async fn check_unused(arbiter: &ArbiterUri, catalogue: &Catalogue, name: &str) -> anyhow::Result<()> {
     let volume = catalogue.volume(name)?;
-    let view = if let ArbiterUri::ZooKeeper(_) = arbiter { look(arbiter).await? } else { View::default() };
+    let view = if let ArbiterUri::ZooKeeper(_) = arbiter { read_current(arbiter).await? } else { View::default() };
     view.check_specs(|_, _| true)
         .with_context(|| format!("cannot tell whether a VM has `{name}` (--force deletes it anyway)"))?;
     let Some(holder) = owners::holder(volume) else {

@@ -13,7 +13,7 @@ use super::Local;
 
 /// Whether each volume in a VM's record has a size. `None`: this release cannot read its mounts.
 async fn sizes_in_record(arbiter: &ArbiterUri, vm: &str) -> anyhow::Result<Option<BTreeMap<String, bool>>> {
-    let (view, mut sizes) = (reader::look(arbiter).await?, BTreeMap::new());
+    let (view, mut sizes) = (reader::read_current(arbiter).await?, BTreeMap::new());
     if view.check_spec(vm).is_err() {
         return Ok(None);
     }
@@ -28,7 +28,7 @@ async fn sizes_in_record(arbiter: &ArbiterUri, vm: &str) -> anyhow::Result<Optio
 /// The names of a disk's volumes that may grow by themselves. `mounts`: those that this process knows of.
 ///
 /// Storage nodes' volumes also need the consent of the catalogue. But release 0.7 has recorded a size only in the VM's
-/// mounts, which a backup does not get.
+/// mounts, which a standby does not get.
 pub fn growing(disk: &DiskSpec, owner: Owner, mounts: &[NamedVolume]) -> anyhow::Result<BTreeSet<String>> {
     if disk.format != Some(Format::Volumes) {
         return Ok(BTreeSet::new());

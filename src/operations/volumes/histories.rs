@@ -16,7 +16,7 @@ use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::{NODE_PATIENCE, delete, wait_for_chain};
+use super::{NODE_TIMEOUT, delete, wait_for_chain};
 
 /// What the storage nodes that answer say about their copies.
 #[derive(Clone, Debug, Default)]
@@ -91,7 +91,7 @@ impl Copies {
     /// Asks all nodes.
     pub async fn ask(catalogue: &Catalogue) -> Self {
         let ask =
-            |(number, node)| async move { Some((number, timeout(NODE_PATIENCE, link::copies(&node)).await.ok()??)) };
+            |(number, node)| async move { Some((number, timeout(NODE_TIMEOUT, link::copies(&node)).await.ok()??)) };
         let asked = JoinSet::from_iter(catalogue.nodes.clone().into_iter().map(ask));
         Copies(asked.join_all().await.into_iter().flatten().collect())
     }

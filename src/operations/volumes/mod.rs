@@ -28,20 +28,20 @@ pub use self::replace::{replace, staged_name};
 /// The number of copies, if the user does not name the nodes.
 pub const COPIES: usize = 3;
 /// How long the nodes of a new volume may take to form its chain before this is reported.
-pub const CHAIN_PATIENCE: Duration = Duration::from_secs(10);
-/// The time between two looks at what the nodes do.
+pub const CHAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time between two polls at what the nodes do.
 pub const POLL_PAUSE: Duration = Duration::from_millis(100);
 /// How long a node may take to tell its state.
-pub const NODE_PATIENCE: Duration = Duration::from_secs(1);
+pub const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of a node. `None`: it does not answer.
 pub async fn state_of(node: &NodeRecord) -> Option<NodeState> {
-    timeout(NODE_PATIENCE, link::state_of(node)).await.ok()?
+    timeout(NODE_TIMEOUT, link::state_of(node)).await.ok()?
 }
 
 /// The state of a node, and the condition of its disk. `None`: it does not answer.
 pub async fn health_of(node: &NodeRecord) -> Option<(NodeState, DiskHealth)> {
-    timeout(NODE_PATIENCE, link::health_of(node)).await.ok()?
+    timeout(NODE_TIMEOUT, link::health_of(node)).await.ok()?
 }
 
 /// The nodes that do not answer, or whose disk is sick.
@@ -84,7 +84,7 @@ async fn wait_for_chains(known: &Known, mut names: Vec<String>) -> anyhow::Resul
                 known.renew().await?;
             }
         };
-        let Ok(left) = timeout(CHAIN_PATIENCE, progress).await else { break };
+        let Ok(left) = timeout(CHAIN_TIMEOUT, progress).await else { break };
         names = left?;
     }
     for name in names {

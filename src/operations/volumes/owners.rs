@@ -42,10 +42,10 @@ fn specifies(vm: &Vm, volume: &str) -> bool {
 /// A VM whose records name this volume: its specification, or a replica that may still run.
 pub fn named_by<'a>(view: &'a View, volume: &str) -> Option<&'a str> {
     let names = |vm: &Vm| {
-        // The record of a killed primary names it for its backup, which is about to take over.
-        let is_alive = vm.sides.iter().any(|replica| !replica.process.is_gone());
+        // The record of a killed primary names it for its standby, which is about to take over.
+        let is_alive = vm.replicas.iter().any(|replica| !replica.process.is_gone());
         specifies(vm, volume)
-            || (is_alive && vm.sides.iter().flat_map(|replica| &replica.volume).any(|its| its.name == volume))
+            || (is_alive && vm.replicas.iter().flat_map(|replica| &replica.volume).any(|its| its.name == volume))
     };
     view.vms.iter().find(|(_, vm)| names(vm)).map(|(name, _)| name.as_str())
 }

@@ -19,8 +19,8 @@ use crate::processes::Process;
 use crate::used_images::UsedImage;
 use crate::{Down, Stack, awaited_text};
 
-/// The time between two looks at containers. Each starts two processes.
-pub(super) const LOOK_EVERY: Duration = Duration::from_millis(300);
+/// The time between two polls at containers. Each starts two processes.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Whether a container meets a condition. Fails if it never will.
 fn meets(container: &Container, condition: Condition) -> anyhow::Result<bool> {
@@ -152,7 +152,7 @@ impl Stack<'_> {
             let Some(condition) = awaited else { return Ok(()) };
             wait.set(Some(awaited_text(service, condition)));
             tokio::select! {
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
                 word = wait.notice() => self.announce(word),
             }
         }

@@ -10,7 +10,7 @@ use lockstep_docker::links::{ENGINE_SOCKET, STAND_IN_LABEL, orders, tables};
 use lockstep_operations::networks::linking::link_all;
 use tokio::time::{Instant, sleep};
 
-use super::containers::LOOK_EVERY;
+use super::containers::POLL_INTERVAL;
 use super::quoted;
 use crate::Stack;
 
@@ -121,11 +121,11 @@ impl Stack<'_> {
                 return Ok(());
             };
             ensure!(
-                began.elapsed() < orders::PATIENCE,
+                began.elapsed() < orders::TIMEOUT,
                 "the link on {host} does not find `{}` (lockstep network list)",
                 missing.name
             );
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 

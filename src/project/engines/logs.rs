@@ -11,7 +11,7 @@ use lockstep_operations::logs::show::Showing;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 use tokio::process::Command;
 
-use super::containers::LOOK_EVERY;
+use super::containers::POLL_INTERVAL;
 use crate::Stack;
 
 /// A longer line is broken.
@@ -62,7 +62,7 @@ impl Stack<'_> {
             if !showing.follows {
                 return Ok(());
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             match self.containers(&[service.into()]).await?.into_iter().find(|(_, it)| it.name == *name) {
                 Some((_, now)) if now.state.running => id = now.id,
                 // Its last lines may have come after an interruption.

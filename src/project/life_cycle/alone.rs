@@ -6,7 +6,7 @@ use anyhow::bail;
 use async_trait::async_trait;
 use lockstep_abi::exec::pod::SIGNAL;
 use lockstep_cluster::local_system::invocation::COMPOSE;
-use lockstep_cluster::state::replica_status::REPLICA_PATIENCE;
+use lockstep_cluster::state::replica_status::REPLICA_TIMEOUT;
 use lockstep_compose::Condition;
 use lockstep_hypervisor::console_port::wire::Command;
 use lockstep_hypervisor::control::commands::Ports;
@@ -58,7 +58,7 @@ impl Inspect for Alone<'_> {
         let Some(runner) = state.runner().filter(|_| condition != Condition::CompletedSuccessfully) else {
             return Ok(false);
         };
-        let Ok(status) = runner.port().status(REPLICA_PATIENCE).await else { return Ok(false) };
+        let Ok(status) = runner.port().status(REPLICA_TIMEOUT).await else { return Ok(false) };
         match (condition, status.health) {
             (Condition::Healthy, Some(Health::Unhealthy)) => {
                 bail!("`{}` is unhealthy ({COMPOSE} logs)", self.vm)

@@ -13,7 +13,7 @@ use lockstep_cluster::local_system::invocation::COMPOSE;
 use lockstep_compose::Project;
 use lockstep_docker::client::Container;
 use lockstep_docker::links::orders;
-use lockstep_health::{VmState, look_and_assess};
+use lockstep_health::{VmState, observe_and_assess};
 use lockstep_hypervisor::output::{print, progress_bar};
 use lockstep_hypervisor::process::runtime;
 use lockstep_machine::os::clock::wall_clock_ns;
@@ -35,13 +35,13 @@ use crate::data_choice::Decisions;
 use crate::engines::quoted;
 use crate::inventory::Inventory;
 use crate::origin::{Directory, Origin};
-use crate::up::rehearsal::Incumbent;
+use crate::up::rehearsal::DockerUsage;
 use crate::up::{Plan, Up};
 use crate::{DataChoice, FirstUp, Stack};
 
 /// How long the cluster may take to give the VMs all their copies. Then the command says what it sees.
-const PROTECTION_PATIENCE: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const PROTECTION_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// An `up` that moves services in, whose images are on this computer.
 pub struct Arrival<'a> {
@@ -65,7 +65,7 @@ struct Found {
     neighbours: Vec<(String, String)>,
     containers: Containers,
     sources: Sources,
-    incumbent: Incumbent,
+    in_use: DockerUsage,
     /// Those for directories.
     choices: Vec<DataChoice>,
 }
@@ -122,19 +122,19 @@ impl Stack<'_> {
     async fn await_protection(&self) -> anyhow::Result<bool> {
         let began = tokio::time::Instant::now();
         loop {
-            let (seen, assessment) = look_and_assess(self.arbiter()).await?;
+            let (seen, assessment) = observe_and_assess(self.arbiter()).await?;
             let state = |(name, _): (String, String)| {
                 let vm = seen.view.vms.get(&name).filter(|vm| !vm.stays_down())?;
                 let state = assessment.vms.get(&name)?.state;
-                Some((name, (state, vm.spec.as_ref()?.is.backups > 0)))
+                Some((name, (state, vm.spec.as_ref()?.is.standbys > 0)))
             };
             let states = BTreeMap::from_iter(self.vms(&[])?.into_iter().filter_map(state));
             let lacking = Vec::from_iter(states.iter().filter(|(_, it)| it.1 && it.0 != VmState::Protected));
-            if lacking.is_empty() || began.elapsed() >= PROTECTION_PATIENCE {
+            if lacking.is_empty() || began.elapsed() >= PROTECTION_TIMEOUT {
                 lacking.iter().for_each(|(vm, it)| note!("warning: `{vm}` is {} (lockstep cluster status)", it.0));
                 return Ok(!states.is_empty() && states.values().all(|it| it.0 == VmState::Protected));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -162,12 +162,12 @@ impl Found {
             Some((it.name.clone(), project.networks.values().find(|net| it.is_in(&net.name))?.name.clone()))
         };
         let neighbours = others.filter_map(shared).collect();
-        let mut incumbent = Incumbent::default();
+        let mut in_use = DockerUsage::default();
         for (service, container) in &own {
             containers::warn_of_unsaved(engine, container)?;
             if container.state.running {
-                incumbent.ports.extend(container.ports().into_iter().filter(|_| engine.socket().is_some()));
-                incumbent.memory.extend(engine.memory_use(container)?.map(|bytes| (service.clone(), bytes)));
+                in_use.ports.extend(container.ports().into_iter().filter(|_| engine.socket().is_some()));
+                in_use.memory.extend(engine.memory_use(container)?.map(|bytes| (service.clone(), bytes)));
             }
         }
         for Source { layout, usage } in sources.values() {
@@ -175,7 +175,7 @@ impl Found {
                 note!("warning: the copy of {} drops access control lists, such as that of ./{path}", layout.root);
             }
         }
-        Ok(Found { part, links: Vec::new(), neighbours, containers: own, sources, incumbent, choices })
+        Ok(Found { part, links: Vec::new(), neighbours, containers: own, sources, in_use, choices })
     }
 
     /// The host that is to link the networks of the services that move, and those. Warns of containers that will not
@@ -375,7 +375,7 @@ impl<'a> Arrival<'a> {
     }
 
     /// Moves the data, carries out the plan, and waits until the services are healthy and protected.
-    pub async fn run(mut self, plan: &mut Plan<'a>, patience: Option<Duration>) -> anyhow::Result<Stack<'a>> {
+    pub async fn run(mut self, plan: &mut Plan<'a>, timeout: Option<Duration>) -> anyhow::Result<Stack<'a>> {
         let (stack, name, back) = (Stack::open(self.project, self.arbiter).await?, self.subject(), self.way_back());
         let is_plural = self
             .found
@@ -391,7 +391,7 @@ impl<'a> Arrival<'a> {
                 self.move_data(&stack, plan, found, &mut record).await?;
             }
             let started = plan.run().await?;
-            plan.await_ready(&started, patience).await?;
+            plan.await_ready(&started, timeout).await?;
             started.settle_move().await?;
             Ok((started.await_protection().await?, started))
         });
@@ -440,7 +440,7 @@ impl<'a> Arrival<'a> {
             stack.discard_move(record.insert(earlier.clone())).await?;
         }
         let (full, (host, networks)) = (found.check_volumes(stack).await?, found.find_links(stack).await?);
-        plan.rehearse(stack, (found.sources.keys().cloned().collect(), networks.clone()), &found.incumbent).await?;
+        plan.rehearse(stack, (found.sources.keys().cloned().collect(), networks.clone()), &found.in_use).await?;
 
         let record = record.insert(Move {
             phase: earlier.map_or(Phase::Drafting, |earlier| earlier.phase),

@@ -9,12 +9,12 @@ use lockstep_compose::Condition;
 use super::Plan;
 use crate::{Stack, together};
 
-const SECOND_LOOK_AFTER: Duration = Duration::from_millis(500);
+const SECOND_POLL_AFTER: Duration = Duration::from_millis(500);
 
 impl Plan<'_> {
     /// After the start, waits until the services run, and are healthy if they have a health check. Others may have done
     /// their jobs.
-    pub async fn await_ready(&self, stack: &Stack<'_>, patience: Option<Duration>) -> anyhow::Result<()> {
+    pub async fn await_ready(&self, stack: &Stack<'_>, timeout: Option<Duration>) -> anyhow::Result<()> {
         let wanted = self.services.iter().filter(|it| self.wanted.contains(&it.service.name));
         let all = together(wanted.map(|settings| async move {
             let meets = |condition| stack.await_condition(&settings.vm, &settings.service.name, condition);
@@ -27,11 +27,11 @@ impl Plan<'_> {
         let in_docker = together(in_docker.map(|service| lasts(move || stack.await_containers(service, None))));
         let all = async { tokio::try_join!(all, in_docker).map(drop) };
         // As in Docker, 0 is no limit.
-        let (began, patience) =
-            (tokio::time::Instant::now(), patience.filter(|it| !it.is_zero()).unwrap_or(Duration::MAX));
-        let waited = tokio::time::timeout(patience, all).await;
-        waited.ok().with_context(|| format!("not all services are healthy after {patience:?} ({COMPOSE} ps)"))??;
-        let left = patience.saturating_sub(began.elapsed());
+        let (began, timeout) =
+            (tokio::time::Instant::now(), timeout.filter(|it| !it.is_zero()).unwrap_or(Duration::MAX));
+        let waited = tokio::time::timeout(timeout, all).await;
+        waited.ok().with_context(|| format!("not all services are healthy after {timeout:?} ({COMPOSE} ps)"))??;
+        let left = timeout.saturating_sub(began.elapsed());
         together(self.pods.iter().map(|pod| {
             let members = self.services.iter().filter(|it| it.vm == pod.vm && self.wanted.contains(&it.service.name));
             stack.check_ports_in(&pod.vm, members.collect(), left)
@@ -43,7 +43,7 @@ impl Plan<'_> {
 /// Awaits a condition, and again a moment later. As in Docker, a service that fails at once does not count as running.
 async fn lasts<F: Future<Output = anyhow::Result<()>>>(condition: impl Fn() -> F) -> anyhow::Result<()> {
     condition().await?;
-    tokio::time::sleep(SECOND_LOOK_AFTER).await;
+    tokio::time::sleep(SECOND_POLL_AFTER).await;
     condition().await
 }
 

@@ -18,7 +18,7 @@ use super::Plan;
 
 /// What the containers have that are about to stop.
 #[derive(Default)]
-pub(crate) struct Incumbent {
+pub(crate) struct DockerUsage {
     /// Of this computer.
     pub ports: Vec<Port>,
     /// The bytes that each service uses.
@@ -40,7 +40,7 @@ fn check_placement(view: &View, mut vms: Vec<(&String, VmSpec)>) -> anyhow::Resu
             let lack = PlacementError::Capacity { free_mib: *free_mib, capacity_mib: *capacity_mib, wanted_mib };
             let fits = Fitting { view, times: &times }.fits(&Wanted { vm, spec, other: None }, host);
             match fits.and(if *free_mib < wanted_mib { Err(lack) } else { Ok(()) }) {
-                Ok(()) if chosen.len() as u32 <= spec.backups => {
+                Ok(()) if chosen.len() as u32 <= spec.standbys => {
                     *free_mib -= wanted_mib;
                     chosen.push(*host);
                 }
@@ -50,8 +50,8 @@ fn check_placement(view: &View, mut vms: Vec<(&String, VmSpec)>) -> anyhow::Resu
         }
         ensure!(!chosen.is_empty(), "no host can run `{vm}`: {}", PlacementErrors(refusals));
         ensure!(
-            chosen.len() as u32 > spec.backups,
-            "no host can run the backup of `{vm}`: {}",
+            chosen.len() as u32 > spec.standbys,
+            "no host can run the standby of `{vm}`: {}",
             if refusals.is_empty() {
                 "add one, or set `x-lockstep: {backups: 0}`".into()
             } else {
@@ -68,13 +68,13 @@ impl Plan<'_> {
         &mut self,
         stack: &Stack<'_>,
         (arriving, networks): (BTreeSet<String>, BTreeSet<String>),
-        incumbent: &Incumbent,
+        in_use: &DockerUsage,
     ) -> anyhow::Result<()> {
         (self.arriving, self.arriving_networks) = (Some(arriving), networks);
         self.check_links(stack).await?;
         self.check(stack).await?;
         self.check_storage(stack).await?;
-        self.check_ports_beside(stack, &incumbent.ports)?;
+        self.check_ports_beside(stack, &in_use.ports)?;
         self.prepare_schedule(stack).await?;
         self.complete_settings(stack).await?;
         self.choose_ports(stack)?;
@@ -85,7 +85,7 @@ impl Plan<'_> {
                 .rehearse(&stack.managed)
                 .await
                 .with_context(|| format!("service `{}`", settings.service.name))?;
-            let used_mib = self.members(vm).filter_map(|it| incumbent.memory.get(it)).sum::<u64>().div_ceil(1 << 20);
+            let used_mib = self.members(vm).filter_map(|it| in_use.memory.get(it)).sum::<u64>().div_ceil(1 << 20);
             ensure!(
                 used_mib <= spec.memory_mib,
                 "`{}` uses {used_mib} MiB of memory in Docker, and its VM would have {}: raise `mem_limit`",

@@ -16,7 +16,7 @@ impl Backup {
     /// # Panics
     /// If the backup has not gone live.
     pub fn into_primary(self) -> Primary {
-        assert_eq!(self.state, State::Live, "a backup that has not gone live stays one");
+        assert_eq!(self.state, State::Live, "a standby that has not gone live stays one");
         let state = if self.handover { primary::State::Protected } else { primary::State::Unprotected };
         Primary::with(self.common, state)
     }

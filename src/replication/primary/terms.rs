@@ -108,15 +108,15 @@ pub enum NoSwitch {
 impl fmt::Display for NoSwitch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            NoSwitch::Unprotected => "there is no backup that could take over",
+            NoSwitch::Unprotected => "there is no standby that could take over",
             NoSwitch::UnderWay => "a switch is under way",
             NoSwitch::Ended => "the guest has ended",
             NoSwitch::Unreachable => "the arbiter does not answer, and no host can take over without it",
             NoSwitch::Renamed => "another pair has been started under this name",
             NoSwitch::RegisterGone => "the VM's register at the arbiter is lost, and no host can take over without it",
-            NoSwitch::BackupLost => "the backup was lost before it had taken over",
+            NoSwitch::BackupLost => "the standby was lost before it had taken over",
             NoSwitch::Undecided => {
-                "the connection was lost while the backup took over: the arbiter decides which host goes on"
+                "the connection was lost while the standby took over: the arbiter decides which host goes on"
             }
         })
     }

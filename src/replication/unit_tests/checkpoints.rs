@@ -82,7 +82,7 @@ fn the_log_since_a_checkpoint_has_a_limit() {
     (0..3).for_each(|_| assert_eq!(on(&mut primary, 1, appended(1)), []));
     let mut ends_now = primary.clone();
     let given_up = on(&mut ends_now, 2, Input::GuestEnded);
-    assert_eq!(given_up[..3], [Hold, Disconnect, Suspect(Suspicion::LogDropped)], "the backup lacks what was dropped");
+    assert_eq!(given_up[..3], [Hold, Disconnect, Suspect(Suspicion::LogDropped)], "the standby lacks what was dropped");
     on(&mut ends_now, 3, Input::Arbiter(Answer::Won));
     assert_eq!(ends_now.state(), &primary::State::Stopped(StopReason::Ended));
     // The next checkpoint includes it.

@@ -165,7 +165,7 @@ fn either_side_may_need_longer_than_a_time_out_to_make_the_machine() {
     on(&mut primary, 0, Input::Arbiter(Answer::Won));
     on(&mut primary, 300, Input::Tick { guest_clock_ns: 0 });
     assert!(on(&mut primary, 600, Input::Received(of(1, Message::Welcome))).contains(&StartGuest));
-    assert_eq!(on(&mut primary, 800, Input::Tick { guest_clock_ns: 0 })[0], Hold, "outputs wait for the backup");
+    assert_eq!(on(&mut primary, 800, Input::Tick { guest_clock_ns: 0 })[0], Hold, "outputs wait for the standby");
 }
 
 #[test]

@@ -83,7 +83,7 @@ fn the_roles_change_and_the_new_primary_lets_nothing_out_before_the_old_one_has_
     assert_eq!((new.state(), new.common().entries, new.common().generation), (&primary::State::Protected, 2, 2));
     let heartbeat = of(1, Message::Heartbeat { sent_at: 1, guest_clock_ns: 0, released: 0 });
     assert_eq!(to_p(&mut new, 5, heartbeat), [], "of the old primary, sent before it knew");
-    assert_eq!(to_p(&mut old, 5, ack(2, 2 * MS)), [], "of the old backup, sent before it was asked");
+    assert_eq!(to_p(&mut old, 5, ack(2, 2 * MS)), [], "of the old standby, sent before it was asked");
     assert_eq!(to_p(&mut old, 5, of(2, Message::Took { sent_at: 4 * MS })), [P::BecomeBackup]);
     let mut backup = old.into_backup();
     let first = of(2, Message::Ack { received: 2, executed: 2, executed_sent_at: 0, received_sent_at: 4 * MS });

@@ -36,7 +36,8 @@ pub(super) enum Kind {
     Database,
     Memory,
     Processor,
-    NoBackup,
+    #[serde(rename = "no-backup")]
+    NoStandby,
 }
 
 #[derive(Clone, Debug, Serialize)]

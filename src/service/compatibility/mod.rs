@@ -41,7 +41,7 @@ type Findings<'a> = BTreeMap<&'a str, Vec<Finding>>;
 /// Whether a service can do its job in a protected VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-enum Verdict {
+enum Protectability {
     Protected,
     ProtectedBut,
     CannotBeProtected,
@@ -54,7 +54,7 @@ enum Verdict {
 #[serde(rename_all = "PascalCase")]
 pub struct Judged {
     service: String,
-    verdict: Verdict,
+    verdict: Protectability,
     /// The gravest come first.
     findings: Vec<Finding>,
     /// On each of `hosts`.
@@ -67,7 +67,7 @@ pub struct Judged {
 impl Judged {
     /// Whether it runs as it is written, and can do its job.
     pub fn can_run(&self) -> bool {
-        self.verdict != Verdict::CannotBeProtected
+        self.verdict != Protectability::CannotBeProtected
     }
 
     /// The gravest findings, and then their advice. The others would only matter after those.
@@ -90,10 +90,10 @@ impl fmt::Display for Judged {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: ", self.service)?;
         match self.verdict {
-            Verdict::InDocker => return write!(f, "runs in Docker, and is not protected"),
-            Verdict::Protected => write!(f, "protected. It reserves"),
-            Verdict::ProtectedBut => write!(f, "protected, but {}. It reserves", self.reasons()),
-            Verdict::CannotBeProtected => {
+            Protectability::InDocker => return write!(f, "runs in Docker, and is not protected"),
+            Protectability::Protected => write!(f, "protected. It reserves"),
+            Protectability::ProtectedBut => write!(f, "protected, but {}. It reserves", self.reasons()),
+            Protectability::CannotBeProtected => {
                 write!(f, "cannot be protected, because {}. It would reserve", self.reasons())
             }
         }?;
@@ -144,8 +144,8 @@ fn judge_in(project: &Project, surroundings: &Surroundings) -> Vec<Judged> {
         own.extend(network::findings(project, service, &needs, surroundings));
         own.extend(size::findings(project, service, surroundings.memory.get(name).copied()));
         if service.protection.backups == Some(0) {
-            let reason = "`backups: 0` leaves it without a backup, so the loss of its host interrupts it";
-            own.push(Finding::caveat(Kind::NoBackup, reason).write("Write", "x-lockstep: {backups: 1}"));
+            let reason = "`backups: 0` leaves it without a standby, so the loss of its host interrupts it";
+            own.push(Finding::caveat(Kind::NoStandby, reason).write("Write", "x-lockstep: {backups: 1}"));
         }
     }
     relations::add(project, &mut findings);
@@ -155,9 +155,9 @@ fn judge_in(project: &Project, surroundings: &Surroundings) -> Vec<Judged> {
         Judged {
             service: service.name.clone(),
             verdict: match findings.first().map(|finding| finding.severity) {
-                None => Verdict::Protected,
-                Some(Severity::Caveat) => Verdict::ProtectedBut,
-                Some(Severity::Refusal | Severity::Obstacle) => Verdict::CannotBeProtected,
+                None => Protectability::Protected,
+                Some(Severity::Caveat) => Protectability::ProtectedBut,
+                Some(Severity::Refusal | Severity::Obstacle) => Protectability::CannotBeProtected,
             },
             findings,
             reserved_bytes: size::reserved_bytes(service),
@@ -167,7 +167,14 @@ fn judge_in(project: &Project, surroundings: &Surroundings) -> Vec<Judged> {
     };
     let in_docker = |name: &String| {
         let (findings, reserved_bytes, hosts, docker_bytes) = Default::default();
-        Judged { service: name.clone(), verdict: Verdict::InDocker, findings, reserved_bytes, hosts, docker_bytes }
+        Judged {
+            service: name.clone(),
+            verdict: Protectability::InDocker,
+            findings,
+            reserved_bytes,
+            hosts,
+            docker_bytes,
+        }
     };
     let mut all =
         Vec::from_iter(project.services.values().map(judged).chain(project.in_docker.services.keys().map(in_docker)));

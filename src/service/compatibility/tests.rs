@@ -5,7 +5,7 @@ use std::fs;
 use lockstep_compose::{Source, load, survey};
 use tempfile::TempDir;
 
-use super::Verdict::*;
+use super::Protectability::*;
 use super::*;
 
 fn folder(file: &str) -> (TempDir, Source) {
@@ -26,13 +26,13 @@ fn judged(file: &str) -> Vec<Judged> {
     judged_in(file, &Surroundings::default())
 }
 
-fn verdicts(file: &str) -> Vec<Verdict> {
+fn verdicts(file: &str) -> Vec<Protectability> {
     judged(file).iter().map(|it| it.verdict).collect()
 }
 
 /// Each row has the keys of a service, and a part of its line.
 #[track_caller]
-fn assert_all(verdict: Verdict, surroundings: &Surroundings, rows: &[(&str, &str)]) {
+fn assert_all(verdict: Protectability, surroundings: &Surroundings, rows: &[(&str, &str)]) {
     for (keys, part) in rows {
         let image = if keys.contains("image:") { "" } else { "image: unknown, " };
         let one = judged_in(&format!("services: {{a: {{{image}{keys}}}}}"), surroundings).remove(0);
@@ -197,7 +197,7 @@ networks: {n: {}}";
 }
 
 /// Adds each line that is advised for a service to those that `receive` it, in a second file.
-fn after_advice(file: &str, receivers: &[(&str, &str)]) -> Vec<Verdict> {
+fn after_advice(file: &str, receivers: &[(&str, &str)]) -> Vec<Protectability> {
     let (all, (directory, source)) = (judged(file), folder(file));
     let mut changes = String::from("services:\n");
     for (advised, receiver) in receivers {

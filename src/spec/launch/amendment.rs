@@ -36,12 +36,12 @@ pub struct Amendment {
     pub log: Option<LogChoice>,
     pub release_on: Option<ReleaseOn>,
     pub keep: KeepChange,
-    pub backups: Option<u32>,
+    pub standbys: Option<u32>,
     /// [`VmSpec::restart`] and [`VmSpec::restart_policy`].
     pub restart: Option<(bool, Option<RestartPolicy>)>,
     pub allow_other_cpu: Option<bool>,
     pub primary: Option<String>,
-    pub backup: Option<String>,
+    pub standby: Option<String>,
     pub avoid: Option<BTreeSet<String>>,
     pub require: BTreeMap<String, String>,
 }
@@ -155,7 +155,7 @@ impl Unset {
             Unset::LogQuorum => launch.protection.get_or_insert_default().log = None,
             Unset::KeepLast => spec.keep = None,
             Unset::Primary => spec.primary = None,
-            Unset::Backup => spec.backup = None,
+            Unset::Backup => spec.standby = None,
             Unset::Avoid => spec.avoid.clear(),
             Unset::Require => spec.require.clear(),
         }
@@ -319,14 +319,14 @@ impl Amendment {
 
     /// Where the VM may run, and what happens after its guest's end.
     fn change_hosts(&self, vm: &str, spec: &mut VmSpec) -> anyhow::Result<()> {
-        spec.backups = self.backups.unwrap_or(spec.backups);
+        spec.standbys = self.standbys.unwrap_or(spec.standbys);
         (spec.restart, spec.restart_policy) = self.restart.unwrap_or((spec.restart, spec.restart_policy));
         spec.allow_other_cpu = self.allow_other_cpu.unwrap_or(spec.allow_other_cpu);
         spec.primary = self.primary.clone().or(spec.primary.take());
-        spec.backup = self.backup.clone().or(spec.backup.take());
+        spec.standby = self.standby.clone().or(spec.standby.take());
         ensure!(
-            spec.primary.is_none() || spec.primary != spec.backup,
-            "the primary and its backup cannot be on the same host"
+            spec.primary.is_none() || spec.primary != spec.standby,
+            "the primary and its standby cannot be on the same host"
         );
         if let Some(avoid) = &self.avoid {
             ensure!(!avoid.contains(vm), "a VM cannot avoid itself");

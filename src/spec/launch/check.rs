@@ -151,7 +151,7 @@ impl Launch {
                 "--verify-outputs needs --protect replay: checkpoints cannot diverge"
             );
             let waits = pair.log.is_none_or(|log| log.release_on != ReleaseOn::Quorum);
-            ensure!(waits, "--verify-outputs excludes --release-on quorum, which ignores the backup");
+            ensure!(waits, "--verify-outputs excludes --release-on quorum, which ignores the standby");
             ensure!(self.processor != Processor::Previous, "--verify-outputs excludes --previous-machine");
         }
         pair.check_times()?;

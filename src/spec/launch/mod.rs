@@ -67,7 +67,7 @@ pub struct Launch {
     /// The ports of the host that lead to it.
     #[serde(with = "as_text::list")]
     pub ports: Vec<Ports>,
-    /// `None`: it runs alone, or a backup gets this from its primary.
+    /// `None`: it runs alone, or a standby gets this from its primary.
     pub protection: Option<Protection>,
 }
 

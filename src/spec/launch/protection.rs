@@ -14,7 +14,7 @@ pub struct Protection {
     pub heartbeat_ms: u64,
     /// Silence after which a host is suspected, in ms.
     pub timeout_ms: u64,
-    /// How the backup gets the state of the guest.
+    /// How the standby gets the state of the guest.
     pub method: Method,
     /// The log on storage nodes.
     pub log: Option<MachineLog>,

@@ -40,13 +40,15 @@ pub(crate) struct Record {
     net: Option<CardRecord>,
     heartbeat_ms: u64,
     timeout_ms: u64,
-    backups: u32,
+    #[serde(rename = "backups")]
+    standbys: u32,
     method: lockstep_replication::Method,
     log: Option<LogRecord>,
     avoid: BTreeSet<String>,
     require: BTreeMap<String, String>,
     primary: Option<String>,
-    backup: Option<String>,
+    #[serde(rename = "backup")]
+    standby: Option<String>,
     restart: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     restart_policy: Option<RestartPolicy>,
@@ -92,13 +94,13 @@ impl From<VmSpec> for Record {
             net,
             heartbeat_ms,
             timeout_ms,
-            backups: spec.backups,
+            standbys: spec.standbys,
             method,
             log,
             avoid: spec.avoid,
             require: spec.require,
             primary: spec.primary,
-            backup: spec.backup,
+            standby: spec.standby,
             restart: spec.restart,
             restart_policy: spec.restart_policy,
             allow_other_cpu: spec.allow_other_cpu,
@@ -126,11 +128,11 @@ impl From<Record> for VmSpec {
         }
         let spec = VmSpec {
             id: record.id,
-            backups: record.backups,
+            standbys: record.standbys,
             avoid: record.avoid,
             require: record.require,
             primary: record.primary,
-            backup: record.backup,
+            standby: record.standby,
             restart: record.restart,
             restart_policy: record.restart_policy,
             allow_other_cpu: record.allow_other_cpu,
@@ -183,7 +185,7 @@ mod tests {
         assert_eq!(spec.program().service.as_ref().unwrap().project, "shop");
         assert!(spec.address().is_some() && spec.log.is_some());
         stored["backups"] = json!(0);
-        let rewritten: Value = serde_json::from_slice(&VmSpec { backups: 0, ..spec.clone() }.to_bytes()).unwrap();
+        let rewritten: Value = serde_json::from_slice(&VmSpec { standbys: 0, ..spec.clone() }.to_bytes()).unwrap();
         assert_eq!(rewritten, stored);
         assert_eq!(json!(spec.booted())["later"], json!(7));
         assert!(spec.without_secrets().get("later").is_none());

@@ -23,8 +23,8 @@ impl Record {
         #[rustfmt::skip]
         let Record {
             guest, net, log, next_boot, previous, unknown_fields,
-            version: _, id: _, memory_mib: _, disk: _, heartbeat_ms: _, timeout_ms: _, backups: _, method: _, avoid: _,
-            require: _, primary: _, backup: _, restart: _, restart_policy: _, allow_other_cpu: _, keep: _, publish: _,
+            version: _, id: _, memory_mib: _, disk: _, heartbeat_ms: _, timeout_ms: _, standbys: _, method: _, avoid: _,
+            require: _, primary: _, standby: _, restart: _, restart_policy: _, allow_other_cpu: _, keep: _, publish: _,
         } = &mut self;
         *previous = None;
         let next = next_boot.as_mut().map(|next| {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 
-use crate::PATIENCE;
+use crate::TIMEOUT;
 use crate::process::{Process, lockstep};
 
 /// Where the image has the server.
@@ -51,9 +51,9 @@ pub struct Session {
 impl Session {
     /// Connects, and checks the database and the rows that the session has so far.
     pub fn open(server: SocketAddr, number: usize) -> io::Result<Self> {
-        let stream = TcpStream::connect_timeout(&server, PATIENCE)?;
+        let stream = TcpStream::connect_timeout(&server, TIMEOUT)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         let mut session = Session { stream, number: number as i32, rows: 0 };
         session.commit(0).map(|()| session)
     }

@@ -28,14 +28,15 @@ impl World {
     pub(super) fn is_sane(&self, saw: &View, place: &Place) {
         let placement = &place.placement;
         let primary = placement.primary.as_ref();
-        assert!(primary.is_none() || primary != placement.backup.as_ref(), "both sides on one host: {place:?}");
+        assert!(primary.is_none() || primary != placement.standby.as_ref(), "both sides on one host: {place:?}");
         let machine = &self.machines[&place.vm];
         let before = machine.vm.placement.as_ref().map(|placement| placement.is.clone()).unwrap_or_default();
         let runner = saw.vms[&place.vm].runner();
         let spec = &machine.vm.spec.as_ref().unwrap().is;
         // A host that already had another role for this VM is not a new choice.
-        let new = placement.backup.as_ref().filter(|host| before.backup.as_ref() != Some(*host));
-        if let Some(host) = new.filter(|host| !saw.vms[&place.vm].sides.iter().any(|side| side.host == **host)) {
+        let new = placement.standby.as_ref().filter(|host| before.standby.as_ref() != Some(*host));
+        if let Some(host) = new.filter(|host| !saw.vms[&place.vm].replicas.iter().any(|replica| replica.host == **host))
+        {
             let out = placement.out(host).filter(|out| out.why == Why::Lost);
             if let (Some(out), Some(seen)) = (out, &saw.hosts[host].record) {
                 let silent = out.is_of(&seen.process, seen.beat);
@@ -53,7 +54,7 @@ impl World {
             if !runs_there {
                 fits(host, self.nodes[host].first.capacity_mib, &placed);
             }
-            let has_a_side = saw.vms[&place.vm].sides.iter().any(|side| side.host == *host);
+            let has_a_side = saw.vms[&place.vm].replicas.iter().any(|replica| replica.host == *host);
             let record = &self.nodes[host].record;
             if let Some(runner) = runner.filter(|runner| runner.host != *host) {
                 assert_eq!(self.nodes[&runner.host].record.cpu, record.cpu, "another kind of processor: {place:?}");
@@ -114,7 +115,7 @@ impl World {
         let view = self.view();
         let mut acts: BTreeMap<String, Vec<&String>> = BTreeMap::new();
         let mut times = Times::default();
-        times.look(self.round * ROUND_NS, &view);
+        times.poll(self.round * ROUND_NS, &view);
         for host in self.nodes.keys() {
             for act in decide(&view, host, &times) {
                 let vm = match act {
@@ -131,7 +132,7 @@ impl World {
 
     /// Whether a VM runs, and is protected as far as the available hosts allow.
     pub(super) fn runs_as_specified(&self, name: &str, vm: &Vm) -> Result<(), String> {
-        let has_backup = vm.spec.as_ref().unwrap().is.backups > 0 && self.has_pair();
+        let has_backup = vm.spec.as_ref().unwrap().is.standbys > 0 && self.has_pair();
         if vm.condition() != if has_backup { Condition::Protected } else { Condition::Unprotected } {
             return Err(format!("{name} is {}: {vm:?}", vm.condition()));
         }
@@ -140,11 +141,11 @@ impl World {
             return Err(format!("{name} is on its way: {placement:?}"));
         }
         let runner = vm.runner().unwrap();
-        if placement.primary.as_ref() != Some(&runner.host) || (has_backup && placement.backup != runner.peer) {
+        if placement.primary.as_ref() != Some(&runner.host) || (has_backup && placement.standby != runner.peer) {
             return Err(format!("{name} is not where it is placed: {vm:?}"));
         }
-        if vm.sides.len() != 1 + usize::from(has_backup) {
-            return Err(format!("{name} has sides too many: {:?}", vm.sides));
+        if vm.replicas.len() != 1 + usize::from(has_backup) {
+            return Err(format!("{name} has sides too many: {:?}", vm.replicas));
         }
         Ok(())
     }

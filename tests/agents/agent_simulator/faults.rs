@@ -135,15 +135,15 @@ impl World {
     pub fn answers(&self, vm: &str) -> bool {
         let machine = &self.machines[vm];
         let Some(Proc { host, part, .. }) = machine.runner() else { return false };
-        let acknowledges = |backup: u64| {
-            let mut procs = machine.procs.iter().filter(|proc| proc.number == backup && proc.dead.is_none());
+        let acknowledges = |standby: u64| {
+            let mut procs = machine.procs.iter().filter(|proc| proc.number == standby && proc.dead.is_none());
             procs.any(|proc| self.is_up(&proc.host) && self.parts.carries_data(host, &proc.host))
         };
         self.is_up(host)
             && self.parts.has_uplink(host)
             && !self.parts.loses_long_packets(host)
             && !matches!(self.parts.disk(host), Some(Sickness::Hung | Sickness::Failing))
-            && !matches!(part, Part::Live(Some(backup)) if !acknowledges(*backup))
+            && !matches!(part, Part::Live(Some(standby)) if !acknowledges(*standby))
             && machine.volume.chain.iter().all(|node| self.can_write(host, node))
     }
 }

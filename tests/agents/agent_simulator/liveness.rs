@@ -13,7 +13,7 @@ enum Excuse {
     /// Its guest has ended or was lost, and its owner wants no restart after that.
     NoPolicy,
     /// It is new, and there is one host.
-    FirstBackup,
+    FirstStandby,
     /// This silent host may still run it, or boot it with old settings, and no log would fence that.
     Silent(String),
 }
@@ -33,7 +33,8 @@ impl World {
             return placement.hosts().chain(placement.out.iter().map(|out| &out.host)).find_map(silent);
         }
         if placement.boot == Some(held) || boots(vm) {
-            return (placement.boot == Some(0) && spec.backups > 0 && !self.has_pair()).then_some(Excuse::FirstBackup);
+            return (placement.boot == Some(0) && spec.standbys > 0 && !self.has_pair())
+                .then_some(Excuse::FirstStandby);
         }
         match &spec.log {
             None if !spec.restart => Some(Excuse::NoPolicy),
@@ -48,7 +49,7 @@ impl World {
         for (name, vm) in &view.vms {
             let words = match self.excuse(name, vm) {
                 Some(Excuse::NoPolicy) => "--boot-anew".into(),
-                Some(Excuse::FirstBackup) => "--backups 0".into(),
+                Some(Excuse::FirstStandby) => "--backups 0".into(),
                 Some(Excuse::Silent(host)) => host,
                 None => {
                     self.runs_as_specified(name, vm)?;
@@ -74,18 +75,18 @@ impl World {
             let Some(excuse) = self.excuse(name, vm) else { continue };
             let stays_new = vm.generation() == 0 && !self.has_pair();
             let records = &mut self.machines.get_mut(name).unwrap().vm;
-            if stays_new || matches!(excuse, Excuse::FirstBackup) {
+            if stays_new || matches!(excuse, Excuse::FirstStandby) {
                 let spec = records.spec.as_mut().unwrap();
-                (spec.is.backups, spec.version) = (0, spec.version + 1);
+                (spec.is.standbys, spec.version) = (0, spec.version + 1);
             }
-            if !matches!(excuse, Excuse::FirstBackup) {
+            if !matches!(excuse, Excuse::FirstStandby) {
                 let Versioned { is, version } = records.placement.as_mut().unwrap();
                 *is = Placement { number: is.number + 1, boot: Some(vm.generation()), ..Placement::default() };
                 *version += 1;
             }
             self.count(match excuse {
                 Excuse::NoPolicy => "VMs without a policy",
-                Excuse::FirstBackup => "waits for a first backup",
+                Excuse::FirstStandby => "waits for a first standby",
                 Excuse::Silent(_) => "waits for a silent host",
             });
         }

@@ -162,13 +162,13 @@ impl World {
     pub fn wish(&mut self, random: &mut Random) {
         let names: Vec<String> = self.machines.keys().cloned().collect();
         let hosts = self.hosts();
-        let (name, primary, backup) =
+        let (name, primary, standby) =
             (random.pick(&names).clone(), random.pick(&hosts).clone(), random.pick(&hosts).clone());
-        if primary == backup {
+        if primary == standby {
             return;
         }
         if let Some(placement) = self.machines.get_mut(&name).and_then(|machine| machine.vm.placement.as_mut()) {
-            placement.is.wish = Some(Wish { primary, backup: Some(backup) });
+            placement.is.wish = Some(Wish { primary, standby: Some(standby) });
             placement.version += 1;
             self.count("wishes");
         }

@@ -6,7 +6,7 @@
 use super::world::{WITNESS, World};
 
 /// How many rounds a chain waits for a copy.
-const PATIENCE: u64 = 40;
+const TIMEOUT: u64 = 40;
 const COPIES: usize = 3;
 
 #[derive(Default)]
@@ -51,7 +51,7 @@ impl World {
             return chain.extend(newcomer);
         }
         *stalled_rounds += 1;
-        if *stalled_rounds > PATIENCE && chain.iter().any(|node| usable.contains(node)) {
+        if *stalled_rounds > TIMEOUT && chain.iter().any(|node| usable.contains(node)) {
             chain.retain(|node| usable.contains(node));
             self.count("copies that were dropped");
         }

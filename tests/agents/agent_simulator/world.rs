@@ -82,7 +82,7 @@ impl Proc {
 
     /// Whether only a log could stop its outputs. Those of a primary whose backup has taken over wait for ever.
     pub(super) fn may_answer(&self, held: u64) -> bool {
-        self.dead.is_none() && matches!(self.part, Part::Live(backup) if backup.is_none() || self.generation >= held)
+        self.dead.is_none() && matches!(self.part, Part::Live(standby) if standby.is_none() || self.generation >= held)
     }
 }
 
@@ -267,8 +267,8 @@ impl World {
         for (name, machine) in &self.machines {
             let mut vm = machine.vm.clone();
             vm.register.clone_from(&machine.register);
-            vm.sides =
-                machine.procs.iter().filter(|proc| self.is_listed(proc)).map(|proc| self.side(name, proc)).collect();
+            vm.replicas =
+                machine.procs.iter().filter(|proc| self.is_listed(proc)).map(|proc| self.replica(name, proc)).collect();
             view.vms.insert(name.clone(), vm);
         }
         view.removed = Some(self.removed.clone());
@@ -282,7 +282,7 @@ impl World {
         !self.has_lost_session(proc) && proc.ready <= self.round && since + SESSION_ROUNDS >= self.round
     }
 
-    fn side(&self, vm: &str, proc: &Proc) -> Replica {
+    fn replica(&self, vm: &str, proc: &Proc) -> Replica {
         let host_of = |number: u64| {
             let procs = &self.machines[vm].procs;
             procs.iter().find(|proc| proc.number == number).map(|proc| proc.host.clone())
@@ -294,7 +294,7 @@ impl World {
             Part::Connecting(_) => (Role::Backup, Phase::Connecting, None),
             Part::Joining(primary) => (Role::Backup, Phase::Receiving, host_of(*primary)),
             Part::Following(primary) => (Role::Backup, Phase::Following, host_of(*primary)),
-            Part::Live(Some(backup)) => (Role::Primary, Phase::Protected, host_of(*backup)),
+            Part::Live(Some(standby)) => (Role::Primary, Phase::Protected, host_of(*standby)),
             Part::Live(None) if joins => (Role::Unprotected, Phase::Transferring, None),
             Part::Live(None) => (Role::Unprotected, Phase::Unprotected, None),
         };
@@ -444,13 +444,13 @@ impl World {
                         gone.push(proc.number);
                     }
                 }
-                Part::Live(Some(backup)) => {
+                Part::Live(Some(standby)) => {
                     let there =
-                        find(backup).is_some_and(|other| hears(other) && other.part == Part::Following(proc.number));
+                        find(standby).is_some_and(|other| hears(other) && other.part == Part::Following(proc.number));
                     // A process that was stopped and replaced meanwhile has lost.
                     if held > proc.generation {
                         gone.push(proc.number);
-                    } else if !there && !defers_to(backup) && claim(&mut register, &proc, proc.generation) {
+                    } else if !there && !defers_to(standby) && claim(&mut register, &proc, proc.generation) {
                         let generation = proc.generation + 1;
                         (machine.procs[index].part, machine.procs[index].generation) = (Part::Live(None), generation);
                     }

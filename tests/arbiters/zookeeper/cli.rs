@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
-use support::PATIENCE;
+use support::TIMEOUT;
 
 use super::driver::{Driver, Request, set};
 use super::library::show_list;
@@ -84,8 +84,8 @@ impl Shell {
     }
 
     /// The next line that is not about an event. Events are stored.
-    fn line(&mut self, patience: Duration) -> Option<String> {
-        let end = Instant::now() + patience;
+    fn line(&mut self, timeout: Duration) -> Option<String> {
+        let end = Instant::now() + timeout;
         loop {
             let line = self.lines.recv_timeout(end.saturating_duration_since(Instant::now())).ok()?;
             if let Some(event) = line.strip_prefix("WatchedEvent ") {
@@ -111,7 +111,7 @@ impl Shell {
         self.input.write_all(text.as_bytes()).expect("zkCli.sh reads its commands");
         let mut printed = Vec::new();
         loop {
-            let line = self.line(PATIENCE).unwrap_or_else(|| panic!("zkCli.sh says nothing after {line}: {printed:?}"));
+            let line = self.line(TIMEOUT).unwrap_or_else(|| panic!("zkCli.sh says nothing after {line}: {printed:?}"));
             if line == MARK.1 {
                 return printed;
             }
@@ -121,7 +121,7 @@ impl Shell {
 
     /// Waits until the connection is in one of these states, and returns it.
     fn state(&mut self, wanted: &[&str]) -> String {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         while Instant::now() < end {
             if let Some(state) = self.states.last().filter(|state| wanted.contains(&state.as_str())) {
                 return state.clone();
@@ -366,7 +366,7 @@ fn reconnected(shell: &mut Shell) -> Vec<String> {
 }
 
 fn wait(shell: &mut Shell, there: bool, path: &str) -> Vec<String> {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while Instant::now() < end {
         shell.command(BARRIER);
         let printed = shell.command(&format!("stat \"{path}\""));

@@ -11,12 +11,13 @@ const UNITS: [&str; 20] = [
     "GiB", "TiB", "byte", "bytes",
 ];
 /// Lines with one of these report progress. Whether a run prints them depends on its timing, and on where VMs are.
-const PASSING: [&str; 11] = [
+const PASSING: [&str; 12] = [
     " Container ",
     ": starts on ",
     ": waits ",
     "a host has opened ",
     "away from ",
+    ": stopping",
     "is being ",
     "no host runs it",
     "on its way to ",

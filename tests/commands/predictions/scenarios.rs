@@ -66,14 +66,14 @@ impl Run<'_> {
         program.line_with("0 ");
         if loses_primary {
             computers.run(HOSTS[primary], &format!("{BLOCK_ARBITERS}; echo e >{trigger}"));
-            self.until("the backup diverges", |_| divergences() != earlier);
+            self.until("the standby diverges", |_| divergences() != earlier);
             self.force(Kind::Crash, primary);
             self.is_served("the diverged backup takes over");
         } else {
             computers.run("you", &format!("echo e >{trigger}"));
             let is_later = |vm: serde_json::Value| vm["generation"] != before["generation"];
-            self.until("the backup diverges", |_| readme::database(computers).is_some_and(is_later));
-            self.until("a new backup joins", |_| readme::has_healed(computers));
+            self.until("the standby diverges", |_| readme::database(computers).is_some_and(is_later));
+            self.until("a new standby joins", |_| readme::has_healed(computers));
         }
         program.ends().unwrap();
         self.setbacks += 1;

@@ -13,7 +13,7 @@ use lockstep_hypervisor::execution::Disk;
 use lockstep_machine::machine::blocks::{Completions, Requests};
 
 /// The longest time to wait for an expected event.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates a sparse image with `sectors` sectors. It is in the build directory, because some memory file systems do not
 /// support O_DIRECT.
@@ -70,7 +70,7 @@ impl Host {
                 return completions;
             }
             let signs = self.signs.0.lock().unwrap();
-            let (_signs, result) = self.signs.1.wait_timeout_while(signs, PATIENCE, |signs| *signs == seen).unwrap();
+            let (_signs, result) = self.signs.1.wait_timeout_while(signs, TIMEOUT, |signs| *signs == seen).unwrap();
             assert!(!result.timed_out(), "nothing is done, and nobody says why: {:?}", self.port.counters());
         }
     }

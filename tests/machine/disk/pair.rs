@@ -153,7 +153,7 @@ impl Pair {
         let received = self.acked + self.guest().random().below(lost + 1) as usize;
         self.log.truncate(received);
         self.guests.truncate(received + 1);
-        let executed = self.backup.as_ref().expect("a backup").executed;
+        let executed = self.backup.as_ref().expect("a standby").executed;
         let backup = self.backup.take().unwrap();
         // Drop the dead host's port first, to release its lock.
         let dead = std::mem::replace(&mut self.live, backup.host);
@@ -210,7 +210,7 @@ impl Pair {
         self.live.port.release(self.acked as u64);
         self.live.port.hold();
         self.live.port.quiesce();
-        let behind = self.log.len() - self.backup.as_ref().expect("a backup").executed;
+        let behind = self.log.len() - self.backup.as_ref().expect("a standby").executed;
         self.replay(behind);
         self.generation += 1;
         self.place = 1 - self.place;
@@ -246,7 +246,7 @@ impl Pair {
         let Some(backup) = self.backup else { return };
         assert!(backup.host.port.broken().is_none());
         backup.host.port.ended().unwrap();
-        assert!(std::fs::read(&self.images[1 - self.place]).unwrap() == contents, "the backup's image");
+        assert!(std::fs::read(&self.images[1 - self.place]).unwrap() == contents, "the standby's image");
         drop(backup);
         // Both images are known to be equal, so a new pair does not copy them.
         let [live, other] = [self.place, 1 - self.place].map(|place| &self.images[place]);

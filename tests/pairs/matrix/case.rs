@@ -18,7 +18,7 @@ use lockstep_testbed::site::{Machine, NAMES, SERVER};
 use support::net::capture::{Capture, Heard};
 use support::net::crowd::{Crowd, Seen};
 use support::net::open;
-use support::{PATIENCE, Random, eventually};
+use support::{Random, TIMEOUT, eventually};
 
 use super::HOSTS;
 use super::cluster::{Cluster, VM};
@@ -132,7 +132,7 @@ impl Matrix {
         loop {
             match self.cluster.whole() {
                 Ok(parts) => return parts,
-                Err(missing) => assert!(begun.elapsed() < PATIENCE, "{what}: not whole again: {missing}"),
+                Err(missing) => assert!(begun.elapsed() < TIMEOUT, "{what}: not whole again: {missing}"),
             }
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -247,7 +247,7 @@ impl Matrix {
     /// The current roles while something has failed.
     #[track_caller]
     fn parts_now(&self, world: &World, live: usize) -> Parts {
-        let backup = eventually("the VM has a backup", || {
+        let backup = eventually("the VM has a standby", || {
             let backup =
                 |host: &usize| self.cluster.status(*host).is_some_and(|status| status.state.as_str() == "following");
             (0..HOSTS).filter(|host| *host != live && world.is_up(Machine::Host(*host))).find(backup)

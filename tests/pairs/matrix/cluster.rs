@@ -243,15 +243,15 @@ impl Cluster {
         }
         let vm = view.vms.get(VM).ok_or("there is no VM")?;
         let placement = &vm.placement.as_ref().ok_or("the VM is not placed")?.is;
-        let runner = vm.runner().ok_or_else(|| format!("no host runs it: {:?}", vm.sides))?;
+        let runner = vm.runner().ok_or_else(|| format!("no host runs it: {:?}", vm.replicas))?;
         let (primary, backup) = (index_of(&runner.host), runner.peer.as_deref().and_then(index_of));
-        let (Some(primary), Some(backup)) = (primary, backup) else { return Err(format!("no backup: {runner:?}")) };
-        let placed = (placement.primary.as_deref(), placement.backup.as_deref(), placement.protected);
+        let (Some(primary), Some(backup)) = (primary, backup) else { return Err(format!("no standby: {runner:?}")) };
+        let placed = (placement.primary.as_deref(), placement.standby.as_deref(), placement.protected);
         if placed != (Some(NAMES[primary]), Some(NAMES[backup]), true) || placement.leaving.is_some() {
             return Err(format!("placed otherwise: {placement:?}"));
         }
-        if vm.condition() != Condition::Protected || vm.sides.len() != 2 || view.hosts.len() != HOSTS {
-            return Err(format!("{:?}, {:?}", vm.condition(), vm.sides));
+        if vm.condition() != Condition::Protected || vm.replicas.len() != 2 || view.hosts.len() != HOSTS {
+            return Err(format!("{:?}, {:?}", vm.condition(), vm.replicas));
         }
         let spare = 3 - primary - backup;
         for (host, name) in NAMES.iter().enumerate() {

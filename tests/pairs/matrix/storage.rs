@@ -8,7 +8,7 @@ use lockstep_testbed::process::run;
 use lockstep_testbed::site::{Machine, NAMES, channel_address};
 use lockstep_testbed::store::nbd_with_keys;
 use serde_json::Value;
-use support::{PATIENCE, eventually};
+use support::{TIMEOUT, eventually};
 
 use super::HOSTS;
 use super::cluster::{Cluster, VM};
@@ -34,7 +34,7 @@ impl Cluster {
     /// Ends the guest, and gives it the time to unmount its disk.
     #[track_caller]
     pub fn stop_vm(&self) {
-        self.does(&format!("stop {VM} --grace {}", PATIENCE.as_secs()));
+        self.does(&format!("stop {VM} --grace {}", TIMEOUT.as_secs()));
     }
 
     /// Copies the volume to a file. Checks that all nodes have the same bytes, and that the file system is sound.

@@ -6,7 +6,7 @@ use super::case::{Case, Row};
 use super::fault::Fault;
 
 /// The meaning of the cells.
-pub const LEGEND: &str = "`P`, `B`: the primary, the backup goes on alone; `=`: the pair goes on as it is; `→`: \
+pub const LEGEND: &str = "`P`, `B`: the primary, the standby goes on alone; `=`: the pair goes on as it is; `→`: \
     the VM was moved to where its clients are; `✂`: its clients are cut off; `W`: nobody goes on before the repair; \
     `L`: lost with both its hosts, and booted by nobody. Then the pause that the client saw, and after what time the \
     VM was protected again (`-`: not before the repair; nothing: it was protected all the time), in ms.";
@@ -18,7 +18,7 @@ fn cell(row: &Row) -> String {
         _ if outcome.starts_with("waits") => return "W".into(),
         _ if outcome.starts_with("lost") => return "L".into(),
         _ if outcome.starts_with("the primary") => "P",
-        _ if outcome.starts_with("the backup") => "B",
+        _ if outcome.starts_with("the standby") => "B",
         _ if outcome.starts_with("the spare") => "S",
         _ if outcome.starts_with("moved") => "",
         _ => "=",

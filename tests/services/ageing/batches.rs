@@ -49,7 +49,7 @@ fn leaks(service: &Service, files: &Files, repetitions: u64) -> anyhow::Result<V
             growth.note(batch, BATCHES, figures);
         }
         let state = status(&control, Some(&host)).map(|status| status.state.as_str());
-        anyhow::ensure!(state == Some("protected"), "the guest has lost its backup");
+        anyhow::ensure!(state == Some("protected"), "the guest has lost its standby");
         Ok(growth.leaks())
     };
     work().inspect_err(|_| println!("{}{}", session.end(), trial::section("guest", &console.seen().text())))

@@ -11,7 +11,7 @@ use std::time::UNIX_EPOCH;
 
 use lockstep_testbed::cluster::{Cluster, HOSTS, OPERATOR};
 use lockstep_testbed::process::{Process, lockstep};
-use support::{PATIENCE, eventually};
+use support::{TIMEOUT, eventually};
 
 use super::hosted::{Hosted, ask, fail_over, watch};
 use crate::catalogue::{Service, project, service};
@@ -62,7 +62,7 @@ fn a_guest_follows_the_clocks_and_keeps_an_idle_connection() {
     let _guest = Process::start("guest", command, None).unwrap();
     let date = |mut shell: &TcpStream| {
         let mut line = String::new();
-        shell.set_read_timeout(Some(PATIENCE)).unwrap();
+        shell.set_read_timeout(Some(TIMEOUT)).unwrap();
         shell.write_all(b"busybox sleep 0.01; busybox date +%s\n").ok()?;
         BufReader::new(shell).read_line(&mut line).is_ok_and(|bytes| bytes > 0).then_some(line)
     };

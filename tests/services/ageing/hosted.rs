@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::usage;
 use crate::catalogue::{Service, Start};
 use crate::files::Files;
-use crate::patience;
+use crate::timeout;
 use crate::trial::{Session, server_script};
 
 /// The output of an operator's command, which is split at spaces.
@@ -28,7 +28,7 @@ pub fn watch<T>(cluster: &Cluster, command: &str, find: impl Fn(&str) -> Option<
         if let Some(found) = output.as_deref().ok().and_then(&find) {
             return Ok(found);
         }
-        ensure!(begun.elapsed() < patience(), "`{command}` still gives {output:?}");
+        ensure!(begun.elapsed() < timeout(), "`{command}` still gives {output:?}");
         std::thread::sleep(Duration::from_secs(1).max(begun.elapsed() / 10));
     }
 }

@@ -11,7 +11,7 @@ use lockstep_testbed::cluster::{Cluster, HOSTS};
 use lockstep_testbed::process::{Process, lockstep};
 use lockstep_testbed::site::NAMES;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use support::{PATIENCE, count_from};
+use support::{TIMEOUT, count_from};
 use tempfile::TempDir;
 
 use super::growth::Growth;
@@ -72,7 +72,7 @@ impl Guest {
     /// A connection on which the guest has answered.
     fn connect(&self) -> TcpStream {
         let mut connection = TcpStream::connect("127.0.0.1:7000").unwrap();
-        connection.set_read_timeout(Some(PATIENCE)).unwrap();
+        connection.set_read_timeout(Some(TIMEOUT)).unwrap();
         connection.write_all(b"?").and_then(|()| connection.read_exact(&mut [0])).unwrap();
         connection
     }
@@ -137,7 +137,7 @@ fn finished_snapshots_take_no_memory_of_the_host() {
     let guest = Guest::start(&["dirty"]);
     let (before, mut connection) = (guest.host_kib(), None);
     let holds_pages = || guest.host_kib() > before + (24 << 10);
-    let snapshot = request::snapshot(Guest::CONTROL, PATIENCE, |_, _| {
+    let snapshot = request::snapshot(Guest::CONTROL, TIMEOUT, |_, _| {
         // The host's copies of new page tables then lie behind the pages, and keep the heap from shrinking.
         if connection.is_none() && holds_pages() {
             connection = Some(guest.connect());

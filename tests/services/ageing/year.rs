@@ -8,7 +8,7 @@ use std::path::Path;
 use lockstep_os::maxima;
 use lockstep_testbed::cluster::{Cluster, HOSTS, OPERATOR};
 use lockstep_testbed::site::{NAMES, guests_address};
-use support::{PATIENCE, count_from};
+use support::{TIMEOUT, count_from};
 
 use super::growth::{Figure, Growth};
 use super::hosted::{ask, fail_over, protected, watch};
@@ -26,7 +26,7 @@ const MAX_ENTRIES_KIB: u64 = 16 << 10;
 
 fn connect(client: u64) -> TcpStream {
     let connection = TcpStream::connect((guests_address(client as usize % HOSTS.len()), 7000)).unwrap();
-    connection.set_read_timeout(Some(PATIENCE)).unwrap();
+    connection.set_read_timeout(Some(TIMEOUT)).unwrap();
     connection
 }
 

@@ -15,7 +15,7 @@ use lockstep_testbed::site::Namespace;
 use super::linear::{Call, explain};
 use super::object::{Ask, Items, Object, Told};
 use super::open;
-use crate::{PATIENCE, Random, eventually};
+use crate::{Random, TIMEOUT, eventually};
 
 /// The number of keys of each kind. There are enough to keep each history short, and few enough that clients use the
 /// same keys.
@@ -143,7 +143,7 @@ impl Crowd {
         let begun = Instant::now();
         while self.shared.answers.iter().zip(&goals).any(|(client, &goal)| now(client) < goal) {
             self.no_trouble();
-            assert!(begun.elapsed() < PATIENCE, "not every client goes on: {}", self.autopsy());
+            assert!(begun.elapsed() < TIMEOUT, "not every client goes on: {}", self.autopsy());
             std::thread::sleep(Duration::from_millis(2));
         }
     }

@@ -20,7 +20,7 @@ use nix::unistd::User;
 use super::postgres::{Server, Session};
 use crate::linux::{postgres_image, postgres_program};
 use crate::pair::Setup;
-use crate::{PATIENCE, Random, eventually};
+use crate::{Random, TIMEOUT, eventually};
 
 /// The number of sessions that transfer money, each with its own connection.
 pub const TELLERS: usize = 8;
@@ -172,7 +172,7 @@ impl Tellers {
             if self.have_failed() {
                 break;
             }
-            assert!(begun.elapsed() < PATIENCE, "not every session goes on: {before:?}, now {:?}", self.committed());
+            assert!(begun.elapsed() < TIMEOUT, "not every session goes on: {before:?}, now {:?}", self.committed());
             std::thread::sleep(Duration::from_millis(2));
         }
     }

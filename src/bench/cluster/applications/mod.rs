@@ -109,7 +109,7 @@ pub(crate) fn longest_wait(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let row =
         Row::new(LONGEST_WAIT, "longest wait of Home Assistant's client: cluster − native", protected - native, "s");
     Ok(vec![row.target(Target::AtMost(2.0)).note(format!(
-        "{protected:.2} and {native:.2} s, in {seconds} s with {} snapshots and a new backup",
+        "{protected:.2} and {native:.2} s, in {seconds} s with {} snapshots and a new standby",
         snapshots.len() - 1
     ))])
 }

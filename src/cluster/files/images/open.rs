@@ -11,12 +11,12 @@ use lockstep_machine::machine::snapshot::RootImageId;
 use crate::files::images;
 use crate::local_system::supervisor::MANAGED_VARIABLE;
 use crate::state::View;
-use crate::state::reader::look;
+use crate::state::reader::read_current;
 
 /// The cluster at an arbiter. `None`: that kind of arbiter has no agents.
 pub async fn cluster(arbiter: &ArbiterUri) -> anyhow::Result<Option<View>> {
     match arbiter {
-        ArbiterUri::ZooKeeper(_) => look(arbiter).await.map(Some),
+        ArbiterUri::ZooKeeper(_) => read_current(arbiter).await.map(Some),
         ArbiterUri::File(_) | ArbiterUri::Etcd(_) => Ok(None),
     }
 }

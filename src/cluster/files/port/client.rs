@@ -10,11 +10,11 @@ use lockstep_store::wire;
 use lockstep_transport::{Service, Stream};
 use tokio::time::timeout;
 
-use super::{Answer, Directory, Listed, PATIENCE, Request, image_name, is_name, receive_file, send, send_file};
+use super::{Answer, Directory, Listed, Request, TIMEOUT, image_name, is_name, receive_file, send, send_file};
 use crate::local_system::report::HostReport;
 
 /// How long an agent may take to accept a connection. A host that is down does not refuse it.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a request to an agent has failed.
 #[derive(Debug, thiserror::Error)]
@@ -34,14 +34,14 @@ pub enum FilesError {
 }
 
 async fn ask(address: &str, request: Request) -> Result<(Stream, Answer), FilesError> {
-    let mut stream = lockstep_transport::connect(address, Service::Control, CONNECT_PATIENCE).await?;
+    let mut stream = lockstep_transport::connect(address, Service::Control, CONNECT_TIMEOUT).await?;
     send(&mut stream, &request).await?;
     let answer = answer(&mut stream).await?;
     Ok((stream, answer))
 }
 
 async fn answer(stream: &mut Stream) -> Result<Answer, FilesError> {
-    match timeout(PATIENCE, wire::read(stream)).await.map_err(io::Error::from)? {
+    match timeout(TIMEOUT, wire::read(stream)).await.map_err(io::Error::from)? {
         Ok((Answer::Refused(why), _)) => Err(FilesError::Refused(why)),
         Ok((Answer::Missing, _)) => Err(FilesError::Missing),
         Ok((answer, _)) => Ok(answer),

@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
 /// How long the other side may do nothing.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Files are copied in pieces of this size.
 const PIECE_BYTES: u64 = 256 << 10;
@@ -119,7 +119,7 @@ async fn blocking<T: Send + 'static>(call: impl FnOnce() -> io::Result<T> + Send
 async fn send(to: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
     let mut frame = Vec::new();
     lockstep_store::wire::put(&mut frame, message);
-    timeout(PATIENCE, to.write_all(&frame)).await?
+    timeout(TIMEOUT, to.write_all(&frame)).await?
 }
 
 /// Sends the next `bytes` of a file, and shows each piece to `sent`.
@@ -133,7 +133,7 @@ async fn send_file(
     while bytes > 0 {
         piece.resize(bytes.min(PIECE_BYTES) as usize, 0);
         (file, piece) = blocking(move || file.read_exact(&mut piece).map(|()| (file, piece))).await?;
-        timeout(PATIENCE, to.write_all(&piece)).await??;
+        timeout(TIMEOUT, to.write_all(&piece)).await??;
         bytes -= piece.len() as u64;
         sent(&piece);
     }
@@ -150,7 +150,7 @@ async fn receive_file(
     let mut piece = Vec::new();
     while bytes > 0 {
         piece.resize(bytes.min(PIECE_BYTES) as usize, 0);
-        timeout(PATIENCE, from.read_exact(&mut piece)).await??;
+        timeout(TIMEOUT, from.read_exact(&mut piece)).await??;
         (file, piece) = blocking(move || file.write_all(&piece).map(|()| (file, piece))).await?;
         bytes -= piece.len() as u64;
         received(&piece);

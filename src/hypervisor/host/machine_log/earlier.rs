@@ -119,6 +119,6 @@ mod tests {
         assert!(!has_ended());
         assert_eq!((claim(&*boot, 3).unwrap(), has_ended()), (Verdict::Won, true));
         begin();
-        assert_eq!((claim(&*boot, 4).unwrap(), has_ended()), (Verdict::Won, false), "it has lost its backup");
+        assert_eq!((claim(&*boot, 4).unwrap(), has_ended()), (Verdict::Won, false), "it has lost its standby");
     }
 }

@@ -131,7 +131,7 @@ impl Driver<'_> {
             }
             Wait::Entry => "the storage nodes that keep the machine's log, to confirm its new snapshot".into(),
             Wait::EndNote => "the arbiter, to note that the machine's log has ended".into(),
-            Wait::BackOff { failures } => format!("a pause, because {failures} backups have failed"),
+            Wait::BackOff { failures } => format!("a pause, because {failures} standbys have failed"),
         };
         Some(if self.role.coordinator.is_cut() { what } else { what + ONLY_JOIN_WAITS })
     }

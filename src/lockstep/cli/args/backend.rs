@@ -8,7 +8,7 @@ use lockstep_cluster::scheduling::filter::BACKEND_LABEL;
 use lockstep_machine::machine::backend::{Backend, VARIABLE};
 use lockstep_machine::machine::vcpu;
 
-use crate::trial::{self, Verdict};
+use crate::trial::{self, TrialOutcome};
 
 /// What a command does with guests.
 #[derive(Clone, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub(in crate::cli) fn settle(wanted: Option<Backend>, guests: Guests) -> anyhow:
     }
     let may_fall_back = wanted.is_none() && trials::is_kvm_by_default();
     let verdict = heed_trial(&guests, may_fall_back);
-    let falls_back = matches!(&verdict, Some(Verdict::Failed(failure)) if failure.falls_back);
+    let falls_back = matches!(&verdict, Some(TrialOutcome::Failed(failure)) if failure.falls_back);
     if falls_back {
         Backend::Process.choose();
     }
@@ -56,7 +56,7 @@ pub(in crate::cli) fn settle(wanted: Option<Backend>, guests: Guests) -> anyhow:
         // SAFETY: there is no other thread.
         unsafe { std::env::set_var(VARIABLE, Backend::current().name()) };
     }
-    if let (Guests::Manages(data), Some(Verdict::Open(why))) = (guests, verdict) {
+    if let (Guests::Manages(data), Some(TrialOutcome::Open(why))) = (guests, verdict) {
         note!("the trial of replay has no result yet, and is tried again: {why}");
         trial::keep_trying(Trials::of_agent(&data), Backend::current(), may_fall_back)
             .context("cannot start a thread")?;
@@ -65,7 +65,7 @@ pub(in crate::cli) fn settle(wanted: Option<Backend>, guests: Guests) -> anyhow:
 }
 
 /// The verdict on the back end that this process would use, if the command needs one.
-fn heed_trial(guests: &Guests, may_fall_back: bool) -> Option<Verdict> {
+fn heed_trial(guests: &Guests, may_fall_back: bool) -> Option<TrialOutcome> {
     // The demo's build has no Linux programs. A replica has its agent's verdict.
     let is_managed = std::env::var_os(lockstep_agent::process_table::MANAGED_VARIABLE).is_some();
     if !lockstep_guests::has_linux() || is_managed || trials::is_skipped() {
@@ -77,7 +77,7 @@ fn heed_trial(guests: &Guests, may_fall_back: bool) -> Option<Verdict> {
         Guests::Runs => {
             let failure = Trials::of_user().fallback().filter(|_| may_fall_back)?;
             note!("{failure}");
-            return Some(Verdict::Failed(failure));
+            return Some(TrialOutcome::Failed(failure));
         }
         Guests::Checks | Guests::Elsewhere => return None,
     };

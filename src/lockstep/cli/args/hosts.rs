@@ -101,10 +101,10 @@ impl Hosts {
 }
 
 /// Gives the machine a command, and prints the answer.
-pub fn operate(hosts: &Hosts, command: Command, patience: Duration) -> anyhow::Result<ExitCode> {
+pub fn operate(hosts: &Hosts, command: Command, timeout: Duration) -> anyhow::Result<ExitCode> {
     runtime()?.block_on(async {
         let target = hosts.find(Access::Control).await?;
-        Ports { addresses: &target.addresses().await?, vm: target.registered_name() }.tell(command, patience).await
+        Ports { addresses: &target.addresses().await?, vm: target.registered_name() }.tell(command, timeout).await
     })?;
     Ok(ExitCode::SUCCESS)
 }

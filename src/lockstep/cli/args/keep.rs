@@ -20,7 +20,7 @@ pub struct KeepLimitArgs {
     /// Keep a snapshot and the log of at least this time, such as `60s`. When a process crashes, or the health check
     /// fails, save them as a recording for `lockstep debug`
     ///
-    /// In a pair, give it to both hosts. The backup does the work then.
+    /// In a pair, give it to both hosts. The standby does the work then.
     #[arg(long, value_name = "TIME", value_parser = units::within(units::seconds, 1..=86_400, "s"))]
     keep_last: Option<u64>,
     /// The most memory for the log of --keep-last, in MiB; by default 256. If the guest's input needs more, a shorter

@@ -30,7 +30,7 @@ pub struct TimeArgs {
     /// Silence after which the other host is suspected to have failed, in milliseconds
     #[arg(long, value_name = "MS", value_parser = units::milliseconds, default_value_t = Protection::default().timeout_ms)]
     timeout: u64,
-    /// How far the backup may be behind before the guest is slowed down, in milliseconds
+    /// How far the standby may be behind before the guest is slowed down, in milliseconds
     #[arg(long, value_name = "MS", value_parser = units::milliseconds, default_value_t = Settings::default().lag_limit_ns / 1_000_000)]
     lag_limit: u64,
 }
@@ -97,7 +97,7 @@ pub(in crate::cli) struct LaunchArgs {
     ///
     /// `mtu=1450`: the longest IP packet, in bytes; by default that of the TAP device.
     ///
-    /// `offload=off`: no checksum and segmentation offloads. A backup can then use a socket although its primary uses a
+    /// `offload=off`: no checksum and segmentation offloads. A standby can then use a socket although its primary uses a
     /// TAP device.
     #[arg(long, value_name = "SPEC", conflicts_with = "network")]
     net: Option<Card>,
@@ -120,7 +120,7 @@ pub(in crate::cli) struct LaunchArgs {
     ///
     /// `mode=shared`: one image that both hosts reach (the default). `mode=separate`: each host has its own image.
     ///
-    /// `reads=backup`: the backup reads from the disk itself what the guest reads, instead of getting it through the
+    /// `reads=backup`: the standby reads from the disk itself what the guest reads, instead of getting it through the
     /// log.
     ///
     /// `ro`: the guest cannot write to the disk.

@@ -25,18 +25,18 @@ pub async fn plain(address: &str, option: &str) -> anyhow::Result<tokio::net::Tc
 pub fn wait_for_predecessor(addresses: [&str; 2], is_locked: impl Fn() -> bool) {
     use std::time::{Duration, Instant};
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
     const PAUSE: Duration = Duration::from_millis(20);
     let is_taken = |address: &&str| {
         std::net::TcpListener::bind(address).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrInUse)
     };
     let (begun, mut has_told) = (Instant::now(), false);
     while let Some(taken) = addresses.into_iter().find(is_taken).or_else(|| is_locked().then_some("the data directory"))
-        && begun.elapsed() < PATIENCE
+        && begun.elapsed() < TIMEOUT
     {
         if begun.elapsed() >= lockstep_hypervisor::output::wait::FIRST_NOTICE && !std::mem::replace(&mut has_told, true)
         {
-            note!("waiting for the process that has {taken} to end, {} s at most", PATIENCE.as_secs());
+            note!("waiting for the process that has {taken} to end, {} s at most", TIMEOUT.as_secs());
         }
         std::thread::sleep(PAUSE);
     }

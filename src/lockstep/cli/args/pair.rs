@@ -43,27 +43,27 @@ pub struct PairArgs {
     /// Name of this host in messages; by default the system's host name
     #[arg(long, value_name = "NAME")]
     pub host: Option<String>,
-    /// Become the backup if the other host runs the machine: when this host starts, and after it has lost the machine
+    /// Become the standby if the other host runs the machine: when this host starts, and after it has lost the machine
     /// to the other one
     #[arg(long)]
     pub rejoin: bool,
     /// Accept another host whose processor is another model of the same vendor, or that has another kind of KVM or of
     /// core. Both hosts need this option
     ///
-    /// Such hosts may compute different results in rare instructions. Then the backup diverges, and the VM is
-    /// unprotected until a new backup has joined.
+    /// Such hosts may compute different results in rare instructions. Then the standby diverges, and the VM is
+    /// unprotected until a new standby has joined.
     #[arg(long)]
     pub allow_other_cpu: bool,
-    /// Limit for the transfer of a running guest's state to a new backup, in MiB per second
+    /// Limit for the transfer of a running guest's state to a new standby, in MiB per second
     #[arg(long, value_name = "MIB", value_parser = units::mebibytes_per_second)]
     pub transfer_rate: Option<u64>,
-    /// Write a copy of the log to this file. (A backup that diverges writes one in any case, and prints its name)
+    /// Write a copy of the log to this file. (A standby that diverges writes one in any case, and prints its name)
     #[arg(long, value_name = "FILE")]
     pub log: Option<PathBuf>,
     /// Size at which the log copy is given up, in MiB
     #[arg(long, value_name = "MIB", value_parser = units::mebibytes, default_value_t = 1024)]
     pub log_limit: u64,
-    /// Time between two digests of the machine, in milliseconds. The backup compares them with its own execution
+    /// Time between two digests of the machine, in milliseconds. The standby compares them with its own execution
     #[arg(long, value_name = "MS", value_parser = units::milliseconds, default_value_t = 1000)]
     pub digest_interval: u64,
     /// Write the reason to this file when this process ends, for programs: a JSON object with `ended` (whether the

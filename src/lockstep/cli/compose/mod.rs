@@ -111,7 +111,7 @@ fn up(project: &Project, arbiter: Option<&ArbiterUri>, args: UpArgs) -> anyhow::
     (options.skips_dependencies, options.skips_start) = (args.no_deps, args.no_start);
     options.recreates = choice(args.force_recreate || args.renew_anon_volumes, args.no_recreate);
     (options.removes_orphans, options.renews_anonymous_volumes) = (args.remove_orphans, args.renew_anon_volumes);
-    (options.patience, options.data_from) = (args.wait_timeout, args.data_from);
+    (options.timeout, options.data_from) = (args.wait_timeout, args.data_from);
     (options.skips_snapshot, options.prints_file_notices) = (args.no_snapshot, true);
     images.builds = choice(args.build, args.no_build);
     images.policy = args.pull.map(pull_policy);

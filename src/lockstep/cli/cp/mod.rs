@@ -19,7 +19,7 @@ use lockstep_tree::cp::{archive, extract, pack};
 use tokio::sync::mpsc;
 
 use super::args::hosts::{Hosts, LookupArgs};
-use super::exec::in_guest::{self, Container, PatienceArgs, Request};
+use super::exec::in_guest::{self, Container, Request, TimeoutArgs};
 
 /// Copy files and directories between this host and a VM. Example: `lockstep cp db:/etc/hosts .`
 ///
@@ -45,7 +45,7 @@ pub(super) struct CopyArgs {
     #[arg(short = 'L', long)]
     follow_link: bool,
     #[command(flatten)]
-    patience: PatienceArgs,
+    timeout: TimeoutArgs,
     /// PATH, `-`, VM:PATH, or HOST:PORT:PATH with a console port. Begin a path of this host that has a colon with `./`
     pub source: OsString,
     /// The same. One of the two is in a VM
@@ -110,7 +110,7 @@ impl CopyArgs {
                     .chain(follows.then(|| (field::FOLLOW, Vec::new())));
                 let (request, destination) =
                     (Request { fields: fields.chain(container.fields()).collect(), is_raw: false }, here(destination));
-                in_guest::run(hosts, &self.patience, request, move |_, output| {
+                in_guest::run(hosts, &self.timeout, request, move |_, output| {
                     let mut tree = FromGuest::new(output);
                     let copied = match destination {
                         Some(path) => extract::tree(&mut tree, name, &path, keeps_owners),
@@ -123,7 +123,7 @@ impl CopyArgs {
                 let fields = [(field::WRITE, destination.to_vec())].into_iter().chain(container.fields());
                 let request = Request { fields: fields.collect(), is_raw: false };
                 let source = here(source);
-                in_guest::run(hosts, &self.patience, request, move |input, output| {
+                in_guest::run(hosts, &self.timeout, request, move |input, output| {
                     let mut tree = BufWriter::with_capacity(PAYLOAD_MAX, input);
                     let copied = match source {
                         Some(path) => pack::tree(&path, name, follows, keeps, &mut tree),

@@ -13,7 +13,7 @@ use lockstep_testbed::pair::{Pair, Vm, hear};
 use lockstep_testbed::process::{Process, program};
 use lockstep_testbed::site::{GUEST, SERVER, Site, Visit};
 use lockstep_testbed::statistics::{largest, median};
-use lockstep_testbed::{LOOK_EVERY, PATIENCE};
+use lockstep_testbed::{POLL_INTERVAL, TIMEOUT};
 use nix::sys::signal::Signal;
 
 use super::tell;
@@ -62,7 +62,7 @@ pub async fn show(args: &NetArgs) -> anyhow::Result<ExitCode> {
 
 /// Waits until the server listens, and is protected.
 async fn boot(pair: &Pair) -> anyhow::Result<()> {
-    for (role, replica) in [("primary on A", &pair.primary), ("backup on B", &pair.backup)] {
+    for (role, replica) in [("primary on A", &pair.primary), ("standby on B", &pair.backup)] {
         tell(&format!("{role}: process {}, console {}", replica.pid(), replica.control()?))?;
     }
     let mut console = pair.console().await?;
@@ -115,7 +115,7 @@ async fn keep(site: &Site, pair: &Pair) -> anyhow::Result<ExitCode> {
     tell("Ctrl-C ends it")?;
     let mut deaths = [false; 2];
     while deaths != [true; 2] {
-        tokio::time::sleep(LOOK_EVERY * 5).await;
+        tokio::time::sleep(POLL_INTERVAL * 5).await;
         for (dead, (name, replica)) in deaths.iter_mut().zip([("A", &pair.primary), ("B", &pair.backup)]) {
             if !*dead && replica.has_ended() {
                 *dead = true;
@@ -132,7 +132,7 @@ async fn load(args: &NetArgs, pair: &Pair) -> anyhow::Result<Findings> {
     tell(&format!("{} clients count{also}", args.clients))?;
     let mut counting = Counting::begin(SERVER, usize::from(args.clients));
     // A slow machine takes a while to connect them all.
-    let _ = tokio::time::timeout(PATIENCE, counting.wait_for(u64::from(args.clients))).await;
+    let _ = tokio::time::timeout(TIMEOUT, counting.wait_for(u64::from(args.clients))).await;
     let began = Instant::now();
     tokio::time::sleep(Duration::from_secs(args.seconds)).await;
     tell(&format!("kill -9 {} (the primary, host A)", pair.primary.pid()))?;
@@ -142,7 +142,7 @@ async fn load(args: &NetArgs, pair: &Pair) -> anyhow::Result<Findings> {
     let live = Instant::now();
     tell(&format!("B has taken over, {:.1} ms after the kill", (live - killed).as_secs_f64() * 1e3))?;
     // If all clients have given up, their accounts show it.
-    let _ = tokio::time::timeout(PATIENCE, counting.wait_for(u64::from(args.clients))).await;
+    let _ = tokio::time::timeout(TIMEOUT, counting.wait_for(u64::from(args.clients))).await;
     tokio::time::sleep(Duration::from_secs(args.seconds)).await;
     let ended = Instant::now();
     let accounts = counting.end();
@@ -154,7 +154,7 @@ async fn load(args: &NetArgs, pair: &Pair) -> anyhow::Result<Findings> {
 struct Findings {
     began: Instant,
     killed: Instant,
-    /// When the backup was first seen to have taken over.
+    /// When the standby was first seen to have taken over.
     live: Instant,
     ended: Instant,
     accounts: Vec<Account>,

@@ -13,7 +13,7 @@ use lockstep_os::priority::set_realtime_priority;
 use lockstep_transport::KeysError;
 use nix::libc;
 
-use super::{Finding, Verdict};
+use super::{CheckStatus, Finding};
 
 /// The remedy for a processor that does not meet the [`requirements`]. The error says how to get one that does.
 const NO_PROGRAMS: &str = "No container runs here until that is changed.";
@@ -27,12 +27,12 @@ pub(super) fn kvm_and_backend() -> [Finding; 2] {
     let backend = Backend::current();
     if backend == Backend::Kvm {
         let kvm = kvm(make_machine().and_then(|_| Ok(vcpu::kvm_runs_programs()?)));
-        let is_there = kvm.verdict != Verdict::Failed;
+        let is_there = kvm.verdict != CheckStatus::Failed;
         return [kvm, if is_there { Finding::ok("backend", backend.name()) } else { Finding::skipped("backend") }];
     }
     let kvm = match vcpu::usable_kvm() {
         Ok(()) => Finding::ok("kvm", "usable, but not chosen"),
-        Err(error) => Finding { verdict: Verdict::Warning, ..kvm(Err(error.into())) },
+        Err(error) => Finding { verdict: CheckStatus::Warning, ..kvm(Err(error.into())) },
     };
     let detail = format!(
         "{backend}: stock kernels (--kernel) cannot run, and generated code with `rdtsc` needs the slower safe mode"
@@ -210,7 +210,7 @@ pub(super) fn keys() -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Verdict;
+    use super::super::CheckStatus;
     use super::*;
 
     #[test]
@@ -221,12 +221,12 @@ mod tests {
     #[test]
     fn kernels_are_judged_by_their_numbers() {
         for (release, verdict) in [
-            ("5.4.0-150-generic", Verdict::Failed),
-            ("5.10.0-28-amd64", Verdict::Ok),
-            ("5.19.0-50-generic", Verdict::Warning),
-            ("5.19.12", Verdict::Ok),
-            ("6.1-rc1", Verdict::Ok),
-            ("", Verdict::Warning),
+            ("5.4.0-150-generic", CheckStatus::Failed),
+            ("5.10.0-28-amd64", CheckStatus::Ok),
+            ("5.19.0-50-generic", CheckStatus::Warning),
+            ("5.19.12", CheckStatus::Ok),
+            ("6.1-rc1", CheckStatus::Ok),
+            ("", CheckStatus::Warning),
         ] {
             assert_eq!(judge_kernel(release).verdict, verdict, "{release}");
         }

@@ -2,12 +2,12 @@
 
 use lockstep_cluster::local_system::trials::Trials;
 use lockstep_machine::machine::Backend;
-use lockstep_testbed::PATIENCE;
+use lockstep_testbed::TIMEOUT;
 use lockstep_testbed::pair::{Host, Vm, hear, words};
 use lockstep_testbed::process::Process;
 
 use super::Finding;
-use crate::trial::{self, ROUNDS, Verdict, program};
+use crate::trial::{self, ROUNDS, TrialOutcome, program};
 
 /// What to do about a trial that fails.
 const REMEDY: &str =
@@ -16,20 +16,20 @@ const REMEDY: &str =
 /// Runs the trial of replay, whatever its earlier verdict.
 pub(super) fn replay() -> Finding {
     let (trials, backend) = (Trials::of_user(), Backend::current());
-    match (trial::run(&trials, backend, PATIENCE), trials.failure(backend)) {
-        (Verdict::Passed(result), None) => {
+    match (trial::run(&trials, backend, TIMEOUT), trials.failure(backend)) {
+        (TrialOutcome::Passed(result), None) => {
             Finding::ok("replay", format!("forks, faults, signals, vector and generated code: {result}"))
         }
-        (Verdict::Passed(_), Some(earlier)) => {
+        (TrialOutcome::Passed(_), Some(earlier)) => {
             let remedy = format!("To use `{backend}` all the same, delete that file.");
             let detail = format!("it has passed now, but failed before: see {}", earlier.file.unwrap_or_default());
             Finding::warning("replay", detail, &remedy)
         }
-        (Verdict::Failed(failure), _) => {
+        (TrialOutcome::Failed(failure), _) => {
             let remedy = failure.file.map(|file| format!("Please report this as a bug, with the file {file}."));
             Finding::failed("replay", failure.reason, remedy.as_deref().unwrap_or(REMEDY))
         }
-        (Verdict::Open(reason), _) => {
+        (TrialOutcome::Open(reason), _) => {
             Finding::failed("replay", reason, &format!("If the host is busy, try again. {REMEDY}"))
         }
     }
@@ -43,7 +43,7 @@ pub(super) fn failover() -> Finding {
     }
 }
 
-/// Lets a backup join the running program and take over.
+/// Lets a standby join the running program and take over.
 fn take_over() -> anyhow::Result<String> {
     // Only the kill may cause a failover, however busy the host is.
     let mut vm = Vm::new(["alpha", "beta"].map(Host::loopback), words("--timeout 60000 --heartbeat 200"))?;
@@ -63,9 +63,9 @@ fn take_over() -> anyhow::Result<String> {
         };
         pair.unless_one_fails(go_on(&pair.primary)).await?;
         pair.primary.kill();
-        // A backup that has diverged does not take over.
+        // A standby that has diverged does not take over.
         pair.backup.taken_over().await?;
         go_on(&pair.backup).await?;
-        Ok("a backup joined that program, agreed with it, and took over".into())
+        Ok("a standby joined that program, agreed with it, and took over".into())
     })
 }

@@ -13,7 +13,6 @@ use lockstep_hypervisor::process::{self, Signals, runtime};
 use lockstep_hypervisor::units;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::timeout;
 
 use crate::cli::args::hosts::Hosts;
 
@@ -25,7 +24,7 @@ const KILLED: u8 = 137;
 
 /// Options of `exec` and `cp`.
 #[derive(Clone, Debug, clap::Args)]
-pub struct PatienceArgs {
+pub struct TimeoutArgs {
     /// Give up after this time without a host that runs the VM. The guest waits as long for a client that has vanished
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = units::within(units::seconds, 2..=86_400, "s"))]
     give_up: u64,
@@ -61,7 +60,7 @@ pub struct Request {
 /// or `None` if the output has ended without one.
 pub fn run(
     hosts: &Hosts,
-    patience: &PatienceArgs,
+    timeout: &TimeoutArgs,
     request: Request,
     work: impl FnOnce(Input, mpsc::Receiver<Output>) -> anyhow::Result<Option<u8>> + Send + 'static,
 ) -> anyhow::Result<ExitCode> {
@@ -69,11 +68,11 @@ pub fn run(
         let mut resized = signal(SignalKind::window_change()).context("cannot catch signals")?;
         let (wish, wishes) = watch::channel(Wishes { window: terminal::size(), hang_up: false });
         let target = hosts.find(Access::Control).await?;
-        let (hosts, patience) = (target.follow().await?, Duration::from_secs(patience.give_up));
+        let (hosts, timeout) = (target.follow().await?, Duration::from_secs(timeout.give_up));
         let mut signals = Signals::catch()?;
         let fields = request.fields.iter().map(|(letter, value)| (*letter, value.as_slice()));
         let Process { input, output, mut is_open, task } =
-            Process::start(target.registered_name(), hosts, fields, wishes, patience)?;
+            Process::start(target.registered_name(), hosts, fields, wishes, timeout)?;
         let (done, mut worked) = oneshot::channel();
         std::thread::Builder::new().spawn(move || done.send(work(input, output))).context("cannot start a thread")?;
         let (mut raw_mode, mut wait) = (None, Wait::default());
@@ -83,7 +82,7 @@ pub fn run(
                 biased;
                 signal = signals.next() => {
                     wish.send_modify(|wishes| wishes.hang_up = true);
-                    let _ = timeout(FAREWELL, task).await;
+                    let _ = tokio::time::timeout(FAREWELL, task).await;
                     return Ok(process::status(signal));
                 }
                 // Until then, Ctrl-C ends the wait.
@@ -99,7 +98,7 @@ pub fn run(
             }
         };
         drop(raw_mode);
-        match (worked, timeout(FAREWELL, task).await) {
+        match (worked, tokio::time::timeout(FAREWELL, task).await) {
             (Ok(Some(status)), _) => Ok(ExitCode::from(status)),
             (_, Ok(Ok(Err(ExecError::Ended(reason))))) => {
                 note!("{reason}");

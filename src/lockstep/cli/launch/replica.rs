@@ -51,23 +51,23 @@ const NET_OPTION: &str = " --net SPEC";
 pub(in crate::cli) struct Listing {
     /// Its entry in the cluster's list, if there is a list.
     pub entry: Option<Entry>,
-    /// The command that would start a backup for the VM when it runs here.
+    /// The command that would start a standby for the VM when it runs here.
     advice: String,
     /// Its web page.
     http: HttpArgs,
 }
 
 impl Listing {
-    /// A backup needs the guest's address on the LAN, which implies its link.
+    /// A standby needs the guest's address on the LAN, which implies its link.
     pub(in crate::cli) fn has_address(&mut self, address: Option<&Address>) {
         if let Some(address) = address {
             self.advice = self.advice.replace(NET_OPTION, &format!(" --address {address}"));
         }
     }
 
-    /// Tells agents which root image a backup of this replica needs.
+    /// Tells agents which root image a standby of this replica needs.
     pub(in crate::cli) fn has_image(&mut self, image: Option<RootImageId>) {
-        self.entry.iter_mut().for_each(|entry| entry.side.image = image.map(lockstep_cluster::files::images::id_of));
+        self.entry.iter_mut().for_each(|entry| entry.replica.image = image.map(lockstep_cluster::files::images::id_of));
     }
 }
 
@@ -142,7 +142,7 @@ impl PairArgs {
             let (vm, cpu) = (vm.into(), cpu.to_string());
             let program = lockstep_transport::program_version().into();
             Entry {
-                side: Replica { vm, host, process, control, channel, cpu, program, ..Replica::default() },
+                replica: Replica { vm, host, process, control, channel, cpu, program, ..Replica::default() },
                 sessions,
             }
         });
@@ -239,7 +239,7 @@ pub(in crate::cli) fn with_exit_report(
 }
 
 /// Runs one host of a pair until the end.
-pub(in crate::cli) async fn run_side(
+pub(in crate::cli) async fn run_replica(
     config: HostConfig,
     control: Listener,
     start: Start,

@@ -1,4 +1,4 @@
-//! Runs a guest on this host without a backup, with its console on this terminal.
+//! Runs a guest on this host without a standby, with its console on this terminal.
 
 use std::io::{IsTerminal, stderr, stdin, stdout};
 use std::path::{Path, PathBuf};

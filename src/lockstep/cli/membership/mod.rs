@@ -120,7 +120,7 @@ enum ClusterCommand {
     },
     /// Finish an upgrade, after each machine has got the new program and has restarted its unit
     ///
-    /// It replaces the storage nodes, backups and primaries one by one, and no VM stops. It goes on only while the cluster
+    /// It replaces the storage nodes, standbys and primaries one by one, and no VM stops. It goes on only while the cluster
     /// is healthy. If it is interrupted, run it again.
     Upgrade {
         /// Also replace the processes that serve published ports, which resets the connections to those

@@ -6,7 +6,7 @@ use lockstep_agent::ingress::TRIED_LABEL;
 use lockstep_cluster::records::Replica;
 use lockstep_cluster::state::replica_status::{Figures, lag, status_of};
 use lockstep_cluster::state::{Condition, HostView, View, Vm};
-use lockstep_health::{Assessment, Observation, Problem, Subject, brief, look_and_assess};
+use lockstep_health::{Assessment, Observation, Problem, Subject, brief, observe_and_assess};
 use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::status::{LogStatus, Role, Status, duration};
 use lockstep_replication::phase::Phase;
@@ -16,7 +16,7 @@ use crate::cli::args::cluster::ClusterArgs;
 
 /// Prints the tables of `lockstep top`.
 pub fn print_once(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
-    let (Observation { view, figures, .. }, health) = runtime()?.block_on(look_and_assess(&args.arbiter))?;
+    let (Observation { view, figures, .. }, health) = runtime()?.block_on(observe_and_assess(&args.arbiter))?;
     let (hosts, usage) = (hosts_table(&view), super::usage::table(&view, &figures));
     let vms = vms_table(&view, &figures, &health);
     crate::cli::print(&format!("{hosts}\n{vms}\n{usage}{}", findings(&health)))?;
@@ -53,7 +53,7 @@ fn host_of(figures: &Figures, replica: &Replica, state: bool, room: Room) -> Str
 /// The host that runs a VM, as text.
 pub fn runs_on(vm: &Vm, figures: &Figures, room: Room) -> String {
     let waits = || -> Vec<String> {
-        let waiting = vm.sides.iter().filter(|replica| replica.role == Role::Waiting);
+        let waiting = vm.replicas.iter().filter(|replica| replica.role == Role::Waiting);
         waiting.map(|replica| format!("({})", host_of(figures, replica, false, room))).collect()
     };
     match (vm.runner(), vm.last_winner()) {
@@ -63,10 +63,10 @@ pub fn runs_on(vm: &Vm, figures: &Figures, room: Room) -> String {
     }
 }
 
-/// The hosts of its backups, as text.
-pub fn backups(vm: &Vm, figures: &Figures, room: Room) -> String {
+/// The hosts of its standbys, as text.
+pub fn standbys(vm: &Vm, figures: &Figures, room: Room) -> String {
     let shown = |replica: &Replica| host_of(figures, replica, replica.state != Phase::Following, room);
-    or_dash(vm.backups().map(shown).collect::<Vec<_>>().join(", "))
+    or_dash(vm.standbys().map(shown).collect::<Vec<_>>().join(", "))
 }
 
 /// The table of VMs. `health` is the assessment of this view.
@@ -76,7 +76,7 @@ pub fn vms_table(view: &View, figures: &Figures, health: &Assessment) -> Table<1
         "STATE",
         "GENERATION",
         "RUNS ON",
-        "BACKUP",
+        "STANDBY",
         "LAG",
         "OUTPUTS HELD",
         "LOG B/S",
@@ -92,7 +92,7 @@ pub fn vms_table(view: &View, figures: &Figures, health: &Assessment) -> Table<1
             health.vms[name].state.to_string(),
             vm.generation().to_string(),
             runs_on(vm, figures, Room::Wide),
-            backups(vm, figures, Room::Wide),
+            standbys(vm, figures, Room::Wide),
             lag(vm, figures).map_or_else(|| "-".into(), duration),
             figure(&|status| status.outputs_held.to_string()),
             figure(&|status| status.log_bytes_per_s.to_string()),
@@ -120,16 +120,16 @@ fn wanted(vm: &Vm) -> String {
     let (Some(spec), Some(placement)) = (&vm.spec, &vm.placement) else {
         return if vm.spec.is_some() { "?" } else { "-" }.into();
     };
-    let pair = |primary: Option<&String>, backup: Option<&String>| {
+    let pair = |primary: Option<&String>, standby: Option<&String>| {
         let name = |host: Option<&String>| host.map_or("?", String::as_str).to_owned();
-        if spec.is.backups == 0 { name(primary) } else { format!("{}, {}", name(primary), name(backup)) }
+        if spec.is.standbys == 0 { name(primary) } else { format!("{}, {}", name(primary), name(standby)) }
     };
     let placement = &placement.is;
     match (&placement.ended, &placement.wish) {
         (Some(_), _) if placement.has_crashed() => "ended (crashed)".into(),
         (Some(_), _) => "ended".into(),
-        (None, Some(wish)) => format!("{} (moving)", pair(Some(&wish.primary), wish.backup.as_ref())),
-        (None, None) => pair(placement.primary.as_ref(), placement.backup.as_ref()),
+        (None, Some(wish)) => format!("{} (moving)", pair(Some(&wish.primary), wish.standby.as_ref())),
+        (None, None) => pair(placement.primary.as_ref(), placement.standby.as_ref()),
     }
 }
 

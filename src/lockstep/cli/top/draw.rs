@@ -14,7 +14,7 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Borders, Cell, Paragraph, Row, Table};
 
 use super::screen::{COLUMNS, Column, Focus, Screen};
-use crate::cli::tables::cluster::{Room, backups, memory, runs_on};
+use crate::cli::tables::cluster::{Room, memory, runs_on, standbys};
 use crate::cli::tables::usage;
 
 /// Lines of the box with details of the selected VM.
@@ -49,7 +49,7 @@ fn heading(column: Column) -> &'static str {
         Column::Condition => "STATE",
         Column::Generation => "GEN",
         Column::Host => "RUNS ON",
-        Column::Backup => "BACKUP",
+        Column::Standby => "STANDBY",
         Column::Lag => "LAG",
         Column::Held => "HELD",
         Column::Log => "LOG B/S",
@@ -127,7 +127,7 @@ fn draw_vms(frame: &mut Frame, screen: &mut Screen, area: Rect) {
             Cell::from(Span::styled(health.state.to_string(), colour(health))),
             Cell::from(vm.generation().to_string()),
             Cell::from(runs_on(vm, figures, Room::Narrow)),
-            Cell::from(backups(vm, figures, Room::Narrow)),
+            Cell::from(standbys(vm, figures, Room::Narrow)),
             figure(lag(vm, figures).map(duration)),
             figure(status.map(|status| status.outputs_held.to_string())),
             figure(status.map(|status| short(status.log_bytes_per_s))),
@@ -184,7 +184,7 @@ fn draw_about(frame: &mut Frame, screen: &Screen, area: Rect) {
         return;
     };
     let mut lines = Vec::new();
-    for replica in &vm.sides {
+    for replica in &vm.replicas {
         let answer = match (screen.seen.figures.get(&replica.control), status_of(&screen.seen.figures, replica)) {
             (Some(Err(_)), _) => Span::styled("unreachable", Style::new().fg(Color::Red)),
             (_, Some(status)) => {
@@ -277,7 +277,7 @@ mod tests {
             " zk://a:2181/lockstep",
             " 3 hosts, 5 VMs  1 protected  1 degraded  1 unprotected  1 waiting  1 down",
             &rule,
-            "VM▼          STATE       GEN   RUNS ON      BACKUP       LAG      HELD  LOG B/S",
+            "VM▼          STATE       GEN   RUNS ON      STANDBY      LAG      HELD  LOG B/S",
             "alone        unprotected 3     beta         -            -        2     20",
             "db           protected   1     alpha        beta         500 ns   2     2500.0 k",
             "gone         down        7     - (last alph -            -        -     -",
@@ -288,8 +288,8 @@ mod tests {
         let text = shown.join("\n");
         for line in [
             " alpha        primary     protected    gen 1   guest starting, up 0 ns  alpha:1",
-            " beta         backup      following    gen 1   unreachable  beta:1",
-            " its backup on beta may not be able to take over",
+            " beta         standby      following    gen 1   unreachable  beta:1",
+            " its standby on beta may not be able to take over",
             " register: generation 1, alpha",
             "HOST             AGENT RUNS PROTECTS GUEST MEMORY       CPU",
             "alpha            -     2    0        192 MiB            kind",
@@ -304,7 +304,8 @@ mod tests {
     #[test]
     fn a_vm_whose_disk_lacks_copies_does_not_count_as_protected() {
         let (mut screen, (mut view, _)) = (screen(), cluster());
-        view.vms.get_mut("db").unwrap().sides[0].volume = Some(VolumeStatus { name: "v".into(), copies: 2, wanted: 3 });
+        view.vms.get_mut("db").unwrap().replicas[0].volume =
+            Some(VolumeStatus { name: "v".into(), copies: 2, wanted: 3 });
         screen.on_view(Ok(view.into()));
         screen.on_key(ratatui::crossterm::event::KeyCode::Down, ratatui::crossterm::event::KeyModifiers::NONE);
         let text = picture(&mut screen, 80, 24).join("\n");

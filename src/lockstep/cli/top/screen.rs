@@ -10,7 +10,7 @@ use lockstep_hypervisor::status::Status;
 use ratatui::crossterm::event::{KeyCode, KeyModifiers};
 use ratatui::widgets::TableState;
 
-use crate::cli::tables::cluster::{Room, backups, runs_on};
+use crate::cli::tables::cluster::{Room, runs_on, standbys};
 
 /// The columns by which the VMs can be sorted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,9 +23,9 @@ pub enum Column {
     Generation,
     /// The host that runs it.
     Host,
-    /// The host of its backup.
-    Backup,
-    /// How far its backup is behind.
+    /// The host of its standby.
+    Standby,
+    /// How far its standby is behind.
     Lag,
     /// Outputs that are held.
     Held,
@@ -39,7 +39,7 @@ pub const COLUMNS: [Column; 8] = [
     Column::Condition,
     Column::Generation,
     Column::Host,
-    Column::Backup,
+    Column::Standby,
     Column::Lag,
     Column::Held,
     Column::Log,
@@ -215,7 +215,7 @@ impl Screen {
                 Column::Condition => turned(self.health.vms[*one_name].state.cmp(&self.health.vms[*other_name].state)),
                 Column::Generation => turned(one.generation().cmp(&other.generation())),
                 Column::Host => turned(shown(&runs_on, one).cmp(&shown(&runs_on, other))),
-                Column::Backup => turned(shown(&backups, one).cmp(&shown(&backups, other))),
+                Column::Standby => turned(shown(&standbys, one).cmp(&shown(&standbys, other))),
                 Column::Lag => of_figures(&|vm| lag(vm, &self.seen.figures), one, other),
                 Column::Held => of_figures(&|vm| Some(self.status(vm)?.outputs_held), one, other),
                 Column::Log => of_figures(&|vm| Some(self.status(vm)?.log_bytes_per_s), one, other),
@@ -250,15 +250,15 @@ pub(super) mod tests {
             cpu: "kind".into(),
             ..Replica::default()
         };
-        let vm = |generation, sides: &[Replica]| {
+        let vm = |generation, replicas: &[Replica]| {
             let register = Claim { generation, host: 1, host_name: "alpha".into(), shared_with: None, control: None };
-            Vm { register: Some(register), sides: sides.to_vec(), ..Vm::default() }
+            Vm { register: Some(register), replicas: replicas.to_vec(), ..Vm::default() }
         };
         let primary = |port| replica("alpha", Role::Primary, Phase::Protected, 1, port);
-        let backup = |port| replica("beta", Role::Backup, Phase::Following, 1, port);
+        let standby = |port| replica("beta", Role::Backup, Phase::Following, 1, port);
         let mut view = View::default();
-        view.vms.insert("web".into(), vm(1, &[primary(1), backup(1)]));
-        view.vms.insert("db".into(), vm(1, &[primary(2), backup(2)]));
+        view.vms.insert("web".into(), vm(1, &[primary(1), standby(1)]));
+        view.vms.insert("db".into(), vm(1, &[primary(2), standby(2)]));
         view.vms.insert("alone".into(), vm(3, &[replica("beta", Role::Unprotected, Phase::Unprotected, 3, 3)]));
         view.vms.insert("gone".into(), vm(7, &[]));
         view.vms.insert("new".into(), vm(1, &[replica("alpha", Role::Waiting, Phase::Waiting, 1, 4)]));

@@ -98,15 +98,15 @@ fn every_wait_ends_and_nothing_is_contradicted() {
     }
     println!("of the fixed schedules: {facts:#?}");
     for fact in [
-        "a backup joins",
-        "a backup waits for a cut",
+        "a standby joins",
+        "a standby waits for a cut",
         "a cut log ends",
         "a guest answers after the faults",
         "a guest ends in a replay",
         "a guest is stopped without its disk",
         "a guest is taken back",
         "a guest starts alone",
-        "a guest starts alone after the loss of its first backup",
+        "a guest starts alone after the loss of its first standby",
         "a host is fenced",
         "a host takes over early writes",
         "a paused guest is taken over",

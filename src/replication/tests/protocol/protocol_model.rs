@@ -148,7 +148,7 @@ impl Model for Pair {
                 state.guest_started || !state.hosts.iter().any(|host| host.lives_alone())
             }),
             Property::always("no output contradicted", |_, state: &State| !state.contradicted && !state.out_of_order),
-            Property::always("nothing leaves that the backup does not hold", |_, state: &State| !state.unheld),
+            Property::always("nothing leaves that the standby does not hold", |_, state: &State| !state.unheld),
             Property::always("nothing leaves after a time-out", |_, state: &State| !state.released_late),
             Property::always("nothing leaves a silent primary after its survivor is live", |_, state: &State| {
                 !state.left_after_the_survivor
@@ -160,7 +160,7 @@ impl Model for Pair {
             Property::sometimes("a side loses and stops", |_, state: &State| {
                 state.hosts.iter().any(|host| stopped_as_loser(&host.machine))
             }),
-            Property::sometimes("the first backup lives on after a crash", |_, state: &State| {
+            Property::sometimes("the first standby lives on after a crash", |_, state: &State| {
                 state.hosts[0].dead && state.hosts[1].lives_alone() && state.seen.contains(&B)
             }),
             Property::sometimes("an acknowledged output leaves", |_, state: &State| state.acknowledged_left),
@@ -182,7 +182,7 @@ impl Model for Pair {
         if self.is_verified {
             properties.extend([
                 Property::always(STAYS, |_, state: &State| !state.deserted),
-                Property::sometimes("a backup goes on where it has diverged", |_, state: &State| {
+                Property::sometimes("a standby goes on where it has diverged", |_, state: &State| {
                     state.hosts[1].diverged_at.is_some() && state.seen.contains(&B)
                 }),
             ]);
@@ -198,11 +198,11 @@ impl Model for Pair {
                 }),
             ]),
             Start::Alone => properties.extend([
-                Property::sometimes("a backup joins", |_, state: &State| {
+                Property::sometimes("a standby joins", |_, state: &State| {
                     state.hosts[0].base > 0
                         && state.hosts[0].primary().is_some_and(|p| *p.state() == primary::State::Protected)
                 }),
-                Property::sometimes("a backup that joined is lost, and the guest goes on", |_, state: &State| {
+                Property::sometimes("a standby that joined is lost, and the guest goes on", |_, state: &State| {
                     state.hosts[0].ended_transfer && state.hosts[0].lives_alone()
                 }),
             ]),
@@ -299,9 +299,9 @@ fn is_found(bug: InjectedBug, checker: &impl Checker<Pair>, property: &'static s
 }
 
 const ONE_GOES_ON: &str = "one of two living hosts goes on";
-const STAYS: &str = "a backup that has diverged can still take over";
+const STAYS: &str = "a standby that has diverged can still take over";
 const SILENT: &str = "nothing leaves a silent primary after its survivor is live";
-const UNHELD: &str = "nothing leaves that the backup does not hold";
+const UNHELD: &str = "nothing leaves that the standby does not hold";
 
 #[test]
 fn a_claim_that_is_not_conditional_is_found() {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use lockstep_agent::reconciler::{Origin, Process as State, Started};
 use lockstep_agent::state_machine::{
-    Demand, Effect, Health, Input, Look, Reply, Request, Root, Sickness, Slot, Start, Survey,
+    Demand, Effect, Health, Input, Reply, Request, Root, Sample, Sickness, Slot, Start, Survey,
 };
 use lockstep_arbiter::Claim;
 use lockstep_cluster::records::placement::Why;
@@ -24,7 +24,7 @@ impl World {
         }
         let node = self.nodes.get_mut(me).unwrap();
         let (mut effects, reply) = (std::mem::take(&mut node.pending), node.reply.take());
-        if let Some(input) = reply.or_else(|| effects.is_empty().then(|| Input::Look(self.look(me)))) {
+        if let Some(input) = reply.or_else(|| effects.is_empty().then(|| Input::Sample(self.poll(me)))) {
             effects.extend(self.step(me, input));
         }
         let (mut spent_ms, mut reply) = (0, None);
@@ -59,17 +59,21 @@ impl World {
         self.nodes.get_mut(me).unwrap().agent.step(input, self.round * ROUND_NS)
     }
 
-    fn look(&self, me: &str) -> Look {
+    fn poll(&self, me: &str) -> Sample {
         let node = &self.nodes[me];
         let mut seen = node.seen.clone();
         // An agent knows first which of its own processes have ended.
         if let Some(Seen { view, .. }) = &mut seen {
             for (name, vm) in &mut Arc::make_mut(view).vms {
-                vm.sides.retain(|side| side.host != me || self.proc_runs(name, side.process.pid));
+                vm.replicas.retain(|replica| replica.host != me || self.proc_runs(name, replica.process.pid));
             }
         }
         let runs_replicas = node.here.values().any(|started| started.state == State::Runs);
-        Look { cluster: seen.ok_or_else(|| "no answer".into()), uplink: Some(self.parts.has_uplink(me)), runs_replicas }
+        Sample {
+            cluster: seen.ok_or_else(|| "no answer".into()),
+            uplink: Some(self.parts.has_uplink(me)),
+            runs_replicas,
+        }
     }
 
     fn carry_out(&mut self, me: &str, effect: Effect, random: &mut Random) -> Option<Input> {

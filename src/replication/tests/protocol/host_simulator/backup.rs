@@ -84,7 +84,7 @@ impl Driver<'_> {
             Action::Disconnect => self.host.disconnect(self.env),
             Action::Load(state) | Action::Restore { rest: state, .. } => {
                 self.host.vcpu.guest = decode(&state);
-                self.env.note_if(self.host.vcpu.guest.entries > 1, "a backup joins");
+                self.env.note_if(self.host.vcpu.guest.entries > 1, "a standby joins");
                 return Some(Input::Loaded);
             }
             Action::Replay { first, log, sent_at, .. } => {

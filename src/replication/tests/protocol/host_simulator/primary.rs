@@ -340,7 +340,7 @@ impl Driver<'_> {
         if let Some(claim) = self.role.protocol.start_alone() {
             let had_backup = self.role.protocol.common().generation > 0;
             self.env.note("a guest starts alone");
-            self.env.note_if(had_backup, "a guest starts alone after the loss of its first backup");
+            self.env.note_if(had_backup, "a guest starts alone after the loss of its first standby");
             self.perform(claim);
         }
     }
@@ -387,7 +387,7 @@ impl Driver<'_> {
             self.apply(effect);
         }
         if self.role.waits_for == Some(Wait::Entry) {
-            self.env.note_if(self.role.protocol.phase() == Phase::Transferring, "a backup waits for a cut");
+            self.env.note_if(self.role.protocol.phase() == Phase::Transferring, "a standby waits for a cut");
             if self.env.bug == InjectedBug::JoinDuringCut {
                 self.apply(Effect::BeginTransfer { transfer: self.role.transfer.0 });
             } else if self.env.bug == InjectedBug::NoEntryAfterSnapshot {

@@ -143,7 +143,7 @@ impl World {
         world.run_faults();
         // A stop has to work even without the disk.
         if !world.is_disk_dead {
-            world.until("all outputs, and a backup", World::is_settled);
+            world.until("all outputs, and a standby", World::is_settled);
             let seen = world.env.seen.len();
             world.until("an answer", |world| world.asks_for_more_than(seen));
             world.env.note_if(world.env.seen.len() > seen, "a guest answers after the faults");
@@ -177,7 +177,7 @@ impl World {
         (0..self.env.random.range(0, 40)).for_each(|_| self.step());
         self.processes.iter_mut().skip(1).for_each(|backup| backup.host.has_stopped = true);
         (self.processes[0].host.starts_alone, self.lacks_hosts) = (true, true);
-        self.until("an answer without a backup", |world| world.asks_for_more_than(0));
+        self.until("an answer without a standby", |world| world.asks_for_more_than(0));
         self.lacks_hosts = false;
     }
 

@@ -138,7 +138,7 @@ impl World {
         }
         let has_diverged = self.host(side).has_diverged;
         if has_diverged && !had_diverged {
-            self.fact("a backup diverges");
+            self.fact("a standby diverges");
             self.on(side, Input::Diverged { entry: entries, text: "".into() });
         }
         match self.host(side).backup_state() {
@@ -151,7 +151,7 @@ impl World {
 
     /// Goes live without the rest of the log.
     fn cut_log(&mut self, side: Side) {
-        self.fact("a backup goes on where it has diverged");
+        self.fact("a standby goes on where it has diverged");
         let host = &mut self.hosts[side as usize];
         if self.bug != InjectedBug::NoCut {
             self.machine_log.0.push(Entry::Event(0));

@@ -301,7 +301,7 @@ impl World {
             primary::Action::StopGuest => {}
             primary::Action::Suspect(suspicion) => {
                 self.suspects(side, &suspicion);
-                self.fact("the primary gives up its backup");
+                self.fact("the primary gives up its standby");
             }
             primary::Action::Stop(reason) => self.stopped(side, &reason),
             primary::Action::BeginTransfer { transfer } => self.begin_transfer(side, transfer),
@@ -349,7 +349,7 @@ impl World {
                 let guest = self.states[state as usize].clone();
                 assert_eq!(guest.passed, entries);
                 self.put_machine(side, guest);
-                if *self.host(side).backup_state().expect("a backup") == backup::State::Following {
+                if *self.host(side).backup_state().expect("a standby") == backup::State::Following {
                     self.host(side).loaded = true;
                     self.fact("a checkpoint is complete");
                 } else {
@@ -375,7 +375,7 @@ impl World {
             backup::Action::Suspect(suspicion) => {
                 self.suspects(side, &suspicion);
                 if !self.host(!side).dead {
-                    self.fact("a backup gives up a primary that is not dead");
+                    self.fact("a standby gives up a primary that is not dead");
                 }
             }
             backup::Action::Stop(reason) => self.stopped(side, &reason),

@@ -120,7 +120,7 @@ impl World {
     pub(super) fn become_backup(&mut self, side: Side) {
         let host = self.host(side);
         let Machine::Primary(primary) = &host.machine else {
-            panic!("only a primary becomes a backup");
+            panic!("only a primary becomes a standby");
         };
         let backup = primary.clone().into_backup();
         // Otherwise the connection was lost, and it does not know whether the other host has taken over.
@@ -180,7 +180,7 @@ impl World {
         // Schedule the guest's work, which may have been idle.
         self.own(side, MS, Own::Work);
         if alone && other_is_dead {
-            self.fact("a backup takes over from a dead primary");
+            self.fact("a standby takes over from a dead primary");
         }
     }
 
@@ -214,7 +214,7 @@ impl World {
             (self.bug == InjectedBug::RepeatNothing, self.bug == InjectedBug::IgnoreLease);
         let host = self.host(side);
         let Machine::Backup(backup) = &host.machine else {
-            panic!("only a backup becomes a primary");
+            panic!("only a standby becomes a primary");
         };
         let alone = host.alone;
         host.machine = Machine::Primary(backup.clone().into_primary());
@@ -225,7 +225,7 @@ impl World {
             host.left = host.guest.passed;
         }
         if alone {
-            self.fact("a backup goes live");
+            self.fact("a standby goes live");
         }
         if !alone && self.settings.method != Method::Replay {
             self.host(side).transfer = Some(0);
@@ -277,7 +277,7 @@ impl World {
                     won.pair_with = Some(life);
                 }
             }
-            "joining" => self.fact("a backup joins a running guest"),
+            "joining" => self.fact("a standby joins a running guest"),
             "protected" if self.host(side).base > 0 => {
                 self.fact("a running guest is protected");
                 let host = self.host(side);

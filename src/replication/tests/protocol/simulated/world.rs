@@ -376,7 +376,7 @@ impl World {
     /// A host returns as a backup.
     pub(super) fn come_back(&mut self, side: Side, host: u64) {
         self.lives += 1;
-        self.log(|| format!("{side:?} comes back as a backup"));
+        self.log(|| format!("{side:?} comes back as a standby"));
         let settings = Settings { start_alone: false, ..self.settings };
         let slept_ns = self.host(side).slept_ns;
         let machine = Machine::Backup(Backup::new(identity(host), settings));
