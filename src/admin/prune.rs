@@ -46,7 +46,7 @@ impl Needs {
         self.roots.extend(roots.into_iter().map(|root| (root, user.into())));
     }
 
-    /// Those of `--keep-last`, in their default place.
+    /// Adds what the recordings of `--keep-last` need, if they are in their default place.
     fn add_recordings(&mut self) {
         let vms = recordings::default_parent().and_then(|parent| fs::read_dir(parent).ok());
         for directory in vms.into_iter().flatten().flatten().map(|entry| entry.path()) {

@@ -33,7 +33,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// How long the cluster may take to be healthy at the start: a unit may just have been restarted.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
-/// The same after a step, and while data are being copied.
+/// How long the cluster may take to be healthy after a step, and while data are being copied.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -35,7 +35,7 @@ fn present(view: &View, roster: &Roster) -> Hosts {
     hosts_of(roster).filter_map(|host| view.agent(host)).map(lasting).collect()
 }
 
-/// Updates the table until there are no more views. Each agent writes all rows, because those of release 0.6 write none.
+/// Updates the table until there are no more views. Each agent writes all rows.
 pub(super) async fn keep(sessions: Arc<Sessions>, mut views: watch::Receiver<ViewResult>) {
     let (table, mut written) = (table(&sessions), Hosts::new());
     while views.changed().await.is_ok() {

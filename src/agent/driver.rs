@@ -35,7 +35,8 @@ use super::taken_ports::TakenPorts;
 /// Time between two polls when nothing changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The same when nothing has changed for [`CALM_AFTER`], which is longer than an agent waits before it heals a VM.
+/// The time between two polls when nothing has changed for [`CALM_AFTER`], which is longer than an agent waits before
+/// it heals a VM.
 const CALM_POLL_INTERVAL: Duration = Duration::from_millis(400);
 const CALM_AFTER: Duration = Duration::from_secs(8);
 
@@ -108,7 +109,7 @@ impl Driver {
         }
     }
 
-    /// Its host's name.
+    /// The agent's host's name.
     pub fn me(&self) -> &str {
         &self.settings.host.name
     }
@@ -149,7 +150,7 @@ impl Driver {
             if std::mem::replace(&mut view, latest.ok()) != view {
                 changed_at = Instant::now();
             }
-            // Only a look shows that the uplink has failed.
+            // Only a poll shows that the uplink has failed.
             let is_calm = changed_at.elapsed() > CALM_AFTER
                 && self.settings.uplink.is_none()
                 && lan::wanted(self.view.vms.values()).is_empty();

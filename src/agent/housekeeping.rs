@@ -49,7 +49,7 @@ impl Housekeeping {
     }
 }
 
-/// That of a killed primary is as large as its guest, and this host may never run the VM again.
+/// The unsent snapshot of a killed primary is as large as its guest, and this host may never run the VM again.
 fn delete_unsent_snapshot(directory: &Path, vm: &str) {
     lockstep_image::scratch::delete_leftovers(&own_directory(directory, vm), ".lockstep-snapshot-");
 }

@@ -48,7 +48,7 @@ type Search = Arc<OnceLock<Outcome>>;
 struct Outcome {
     /// The image's file, or the one that it would have.
     path: PathBuf,
-    /// That file's at the end of the search.
+    /// The version of that file at the end of the search.
     version: Option<Version>,
     /// Why there is no image, and since when.
     failure: Option<(String, Instant)>,

@@ -159,7 +159,7 @@ pub async fn run(sessions: Arc<Sessions>, report: Option<&Path>, stop: impl Futu
             }
             let due = report.filter(|_| reporting.is_busy() || reported.as_ref() != Some(&tried)).map(Path::to_owned);
             let write = move |file: PathBuf| {
-                // An agent of release 0.7 reads only the first.
+                // The agent reads both reports. Only the second names the holders.
                 write_atomically(&file, &serde_json::to_vec(&closed)?)?;
                 write_atomically(&Files::beside(&file).tried, &serde_json::to_vec(&tried)?).map(|()| tried)
             };

@@ -89,7 +89,7 @@ struct Entry {
     tap: Option<String>,
     /// How it ended, once that is known.
     end: Option<ExitReport>,
-    /// Whether it got the back end `process` because KVM had failed the trial of replay.
+    /// Whether the process got the back end `process` because KVM had failed the trial of replay.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     falls_back: bool,
 }
@@ -325,7 +325,7 @@ impl ProcessTable {
         self.entries.values().filter(|entry| entry.end.is_none()).map(|entry| entry.vm.clone()).collect()
     }
 
-    /// Their processes.
+    /// The running processes of replicas.
     pub(super) fn replicas(&self) -> Vec<Process> {
         self.entries.values().filter(|entry| entry.end.is_none()).map(|entry| entry.process.clone()).collect()
     }
@@ -335,8 +335,8 @@ impl ProcessTable {
         self.start_with(order, None, false)
     }
 
-    /// The same, with an encoded launch as its standard input. Unless it `boots` a guest, a process gets the back end
-    /// that the guest has had here, whatever the trial has said since: its replay may need that.
+    /// Starts a process, with an encoded launch as its standard input. Unless it `boots` a guest, a process gets the
+    /// back end that the guest has had here, whatever the trial has said since: its replay may need that.
     pub(super) fn start_with(
         &mut self,
         order: Order,

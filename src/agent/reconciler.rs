@@ -23,14 +23,14 @@ pub struct Started {
     pub boot: Option<u64>,
     /// The logging channel of its primary; empty for a process that is no standby.
     pub primary: String,
-    /// Its process ID.
+    /// The process's process ID.
     pub pid: u32,
-    /// Its state.
+    /// The process's state.
     pub state: Process,
 }
 
 impl Started {
-    /// Whether it was started for this placement. Those of a new VM repeat the numbers of a removed one.
+    /// Whether the process was started for this placement. Those of a new VM repeat the numbers of a removed one.
     fn is_for(&self, placement: &Placement) -> bool {
         (self.number, self.boot) == (placement.number, placement.boot)
     }
@@ -39,21 +39,21 @@ impl Started {
 /// The state of a process. [`end`](Self::end) tells its ends apart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Process {
-    /// Its guest has ended with status 0, although nobody had asked it to.
+    /// The process's guest has ended with status 0, although nobody had asked it to.
     Exited {
         /// How it ended, as text.
         text: String,
     },
-    /// It runs.
+    /// The process runs.
     Runs,
-    /// It has ended.
+    /// The process has ended.
     Ended {
-        /// Whether it ended because its guest did.
+        /// Whether the process ended because its guest did.
         guest: bool,
         /// How it ended, as text.
         text: String,
     },
-    /// It has ended because its guest has failed, although nobody had asked it to end.
+    /// The process has ended because its guest has failed, although nobody had asked it to end.
     Crashed {
         /// How the guest ended, as text.
         text: String,
@@ -63,11 +63,11 @@ pub enum Process {
 /// Why the process of a replica has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// Its guest has ended with status 0, although nobody had asked it to.
+    /// The process's guest has ended with status 0, although nobody had asked it to.
     GuestCompleted,
-    /// Its guest has failed, although nobody had asked it to end.
+    /// The process's guest has failed, although nobody had asked it to end.
     GuestCrashed,
-    /// Its guest has ended on request.
+    /// The process's guest has ended on request.
     GuestStopped,
     /// Only the replica has ended. The guest may run elsewhere.
     ReplicaOnly,
@@ -113,17 +113,17 @@ pub struct Action {
 /// Where a new replica gets the guest from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// It boots the guest, if generation `after` is still the newest one (0: none).
+    /// The replica boots the guest, if generation `after` is still the newest one (0: none).
     Boot {
         /// This generation.
         after: u64,
     },
-    /// It is a standby of the replica with this logging channel.
+    /// The replica is a standby of the replica with this logging channel.
     Primary {
         /// The channel's address.
         channel: String,
     },
-    /// It restores the VM from its log, if generation `after` is still the newest one.
+    /// The replica restores the VM from its log, if generation `after` is still the newest one.
     Log {
         /// This generation.
         after: u64,
@@ -155,12 +155,12 @@ pub enum What {
     },
     /// Ask a replica to leave.
     Leave {
-        /// Its console port.
+        /// The replica's console port.
         control: String,
     },
     /// Kill a process that can never run the VM again and does not leave.
     Kill {
-        /// Its process ID.
+        /// The process's process ID.
         pid: u32,
     },
 }

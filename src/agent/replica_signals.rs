@@ -22,7 +22,7 @@ use nix::sys::signal::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// Tells a primary to start its guest without a standby. Replicas up to release 0.6 do not catch it.
+/// Tells a primary to start its guest without a standby.
 pub(super) const START_ALONE: Signal = Signal::SIGUSR2;
 /// The longest time that programs get.
 pub(super) const MAX_GRACE: Duration = Duration::from_secs(300);
@@ -32,11 +32,11 @@ const LAST_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A replica of an agent.
 pub struct ManagedReplica {
-    /// Its host's state.
+    /// The replica's host's state.
     pub control: Arc<HostControl>,
-    /// Its console port.
+    /// The replica's console port.
     pub console: String,
-    /// Its sessions with the cluster's arbiters.
+    /// The replica's sessions with the cluster's arbiters.
     pub sessions: Option<Arc<Sessions>>,
 }
 

@@ -30,7 +30,7 @@ pub async fn run(
     run_with_routes(settings, None, sessions, stop).await
 }
 
-/// The same for an agent with a shell command that moves routed addresses to its host.
+/// Like `run`, with a shell command that moves routed addresses to the agent's host.
 pub(crate) async fn run_with_routes(
     settings: Settings,
     route_command: Option<String>,
@@ -41,7 +41,7 @@ pub(crate) async fn run_with_routes(
     run_with_space(settings, route_command, space, sessions, stop).await
 }
 
-/// The same for an agent whose port reports the usage of this `space`.
+/// Like `run`, for an agent whose port reports the usage of this `space`.
 pub async fn run_with_space(
     mut settings: Settings,
     route_command: Option<String>,

@@ -132,7 +132,7 @@ impl Shutdown {
         if node.is_member && timeout(STORAGE_TIMEOUT, self.withdraw(&node, &known)).await.is_ok() {
             return;
         }
-        // No daemon will end the node, or it does not withdraw, like those of release 0.6.
+        // No daemon will end the node, or it does not withdraw by itself.
         end_node(agent).await;
         let _ = timeout(STORAGE_TIMEOUT, self.withdraw(&node, &known)).await;
     }

@@ -118,7 +118,7 @@ impl Driver {
 }
 
 /// The ports that a replica of `vm` may try, beginning behind `after`. A console port in another VM's record is left
-/// out: the record may have outlived its process, and clients of 0.7 take whatever answers there for that VM.
+/// out: the record may have outlived its process, and would lead clients of that VM to this replica.
 fn candidate_ports(
     range: RangeInclusive<u16>,
     after: u16,

@@ -61,7 +61,7 @@ impl Driver {
         let ports =
             || ingress::published(&view).flat_map(|(.., spec)| &spec.publish).map(|it| it.to_string()).collect();
         let tried = self.taken_ports.poll(ports);
-        // An ingress of release 0.7 writes only this report, which names no holders.
+        // This report names no holders, so they are taken from `tried`.
         let mut unreachable = self.processes.closed_ports();
         for (vm, reason) in &mut unreachable {
             tried.closed.get(vm).inspect(|reasons| *reason = summary(reasons.values().cloned()));

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 /// How long a port waits for its container while the engine runs on, as in `docker restart`.
 const CONTAINER_RESTART: Duration = Duration::from_secs(10);
-/// The same after the engine has ended, perhaps with the host.
+/// How long a port waits for its container after the engine has ended, perhaps with the host.
 const ENGINE_RESTART: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// So many reasons are reported for one VM.
@@ -61,7 +61,7 @@ impl Files {
         serde_json::from_slice(&fs::read(&self.reserved).unwrap_or_default()).unwrap_or_default()
     }
 
-    /// It is flushed, because the ingress may start before Docker after a power failure.
+    /// The file is flushed, because the ingress may start before Docker after a power failure.
     fn write_reserved(&self, reserved: &BTreeSet<&String>) -> io::Result<()> {
         if self.read_reserved().iter().eq(reserved.iter().copied()) {
             return Ok(());
@@ -163,7 +163,7 @@ impl Claims {
 pub(super) struct TakenPorts {
     files: Files,
     claims: Arc<Mutex<Claims>>,
-    /// It reads the descriptors of all processes, and writes to a disk that may hang.
+    /// The poll runs in the background: it reads the descriptors of all processes, and writes to a disk that may hang.
     looking: Background<Tried>,
     /// What the last poll has begun with, and when.
     polled_at: Option<(Tried, Instant)>,

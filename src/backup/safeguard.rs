@@ -102,8 +102,8 @@ impl Safeguard {
         Self { starts: names.into_iter().collect(), ..self }
     }
 
-    /// These VMs of one owner are about to boot with the changes that wait in their records. `None`: those have no new
-    /// image.
+    /// The given VMs of one owner are about to boot with the changes that wait in their records. `None`: those have no
+    /// new image.
     pub async fn before_boots(managed: &Managed, vms: &[&str], more_volumes: BTreeSet<String>) -> Option<Self> {
         let view = managed.view().ok()?;
         let waiting = vms.iter().filter_map(|&vm| Some((vm, &view.vms.get(vm)?.spec.as_ref()?.is)));

@@ -45,7 +45,7 @@ pub struct Ran<L> {
     pub took: Duration,
     /// Processor time that its vCPU thread used in this time.
     pub processor: Duration,
-    /// Its log.
+    /// The run's log.
     pub log: L,
 }
 
@@ -118,7 +118,7 @@ pub(crate) fn processor_time() -> Duration {
         + Duration::from_nanos(lockstep_machine::machine::process::used_ns(Some(nix::unistd::gettid())))
 }
 
-/// The same interval as in `lockstep record`.
+/// The interval between two digests, as in `lockstep record`.
 const DIGEST_EVERY_NS: u64 = 1_000_000_000;
 
 /// The time that `compute` measured itself, from its line `compute done: N rounds in X us`.

@@ -39,7 +39,7 @@ struct Database {
     /// The options of `lockstep primary`, and what the guest says when it is ready.
     guest: String,
     ready: &'static str,
-    /// Those of its median latency and its share of the unprotected throughput, with checkpoints on demand.
+    /// The targets for the median latency and the share of the unprotected throughput, with checkpoints on demand.
     targets: Option<[Target; 2]>,
     /// Prepares the data.
     prepare: fn() -> anyhow::Result<()>,

@@ -23,7 +23,7 @@ pub struct Load {
     pub operation: &'static str,
     /// Requests at a time.
     pub depth: u32,
-    /// Whether it bypasses the host's cache, so that the disk limits the guest.
+    /// Whether the load bypasses the host's cache, so that the disk limits the guest.
     pub bound: bool,
     /// Whether the standby reads the disk, instead of getting the data with the log.
     pub backup_reads: bool,

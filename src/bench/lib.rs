@@ -54,7 +54,7 @@ use tokio::sync::watch;
 /// A measurement.
 #[derive(Clone, Copy)]
 pub struct Measurement {
-    /// Its name on the command line.
+    /// The measurement's name on the command line.
     pub name: &'static str,
     /// What it measures, in one line.
     pub about: &'static str,

@@ -17,7 +17,7 @@ pub const NAME: &str = "loops";
 const WARM_UP: Duration = Duration::from_secs(2);
 
 const SCRIPT: &str = include_str!("loops.js");
-/// Its loops, and the share of their speed that they should keep. The last two write 24 and 12 MiB.
+/// The guest's loops, and the share of their speed that they should keep. The last two write 24 and 12 MiB.
 const LOOPS: [(&str, f64); 5] =
     [("spinning", 0.8), ("numeric", 0.8), ("allocating", 0.8), ("sweeping", 0.8), ("scattering", 0.5)];
 

@@ -21,7 +21,7 @@ use super::window::{Comparison, Sample, Window};
 pub const NAME: &str = "postgres";
 
 const SERVE: &str = include_str!("serve_postgres.sh");
-/// It prints this when it accepts connections.
+/// The server prints this when it accepts connections.
 pub(crate) const READY: &str = "ready to accept connections";
 const CLIENTS: &str = "8";
 /// Each branch has 100,000 accounts.

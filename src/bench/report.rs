@@ -35,9 +35,9 @@ pub struct Row {
     pub what: String,
     /// The figure.
     pub value: f64,
-    /// Its unit; empty for ratios.
+    /// The row's unit; empty for ratios.
     pub unit: &'static str,
-    /// Its target; `None`: reported for comparison only.
+    /// The row's target; `None`: reported for comparison only.
     pub target: Option<Target>,
     /// Whether the target is met.
     pub met: Option<bool>,
@@ -78,7 +78,7 @@ pub struct Setting {
     pub kvm: String,
     /// Seconds since 1970, UTC.
     pub measured_at_s: u64,
-    /// The same, readable.
+    /// The time of the measurement, as text.
     pub date: String,
     /// The load average of the minute before. Above 0, other processes may have disturbed the measurements.
     pub load: String,
@@ -245,7 +245,7 @@ fn line([what, target, measured, met]: [&str; 4], note: &str) -> String {
 }
 
 impl Row {
-    /// Its line of the table.
+    /// The row's line of the table.
     pub fn line(&self) -> String {
         line(self.cells().each_ref().map(String::as_str), &self.note)
     }

@@ -12,7 +12,7 @@ use super::cpu::Cpu;
 pub struct Sample {
     at: Instant,
     cpu: Cpu,
-    /// Its status.
+    /// The replica's status.
     pub status: Status,
 }
 
@@ -53,7 +53,7 @@ impl Sample {
 /// The figures between two [`Sample`]s. A unit of work is a request, a byte, or a round of `compute`.
 #[derive(Clone, Copy, Debug)]
 pub struct Window {
-    /// Its length.
+    /// The window's length.
     pub seconds: f64,
     /// Units of work per second.
     pub rate: f64,
@@ -88,7 +88,7 @@ pub fn of(windows: &[Window], figure: impl Fn(&Window) -> f64) -> f64 {
     median(&windows.iter().map(figure).collect::<Vec<_>>())
 }
 
-/// The same work without a standby and with one.
+/// The samples of the same work without a standby and with one.
 #[derive(Default)]
 pub(crate) struct Comparison {
     /// The samples without a standby.

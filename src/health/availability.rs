@@ -17,13 +17,13 @@ use super::vms::{VmHealth, VmState};
 pub(super) enum Availability {
     /// The application has crashed, or fails its health check.
     Failing,
-    /// It should work, and does not for another reason.
+    /// The application should work, and does not for another reason.
     Down,
-    /// Its VM's process does not answer.
+    /// The application's VM's process does not answer.
     Unknown,
     Starting,
     Up,
-    /// It was stopped, or has done its job.
+    /// The application was stopped, or has done its job.
     Stopped,
 }
 

@@ -157,7 +157,7 @@ pub enum Problem {
     PingFails { error: String },
     /// A host's link to a network of Docker does not work. `unreachable` has the containers that were in it.
     LinkDown { network: String, why: String, unreachable: Vec<String> },
-    /// Its links work only in part.
+    /// A host's links to Docker's networks work only in part.
     LinkImpaired { what: String },
     /// Docker runs a service that a VM runs.
     RunsInDockerToo { container: String },

@@ -15,7 +15,7 @@ use super::{brief, services};
 pub struct Headline {
     /// Whether the services are up.
     pub text: String,
-    /// That of the worst finding, unless all are notices.
+    /// The severity of the worst finding, unless all are notices.
     pub severity: Option<Severity>,
     /// The finding that explains the most.
     pub cause: Option<String>,
@@ -28,7 +28,7 @@ pub struct Headline {
 /// One or more findings of one kind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Detail {
-    /// Their severity.
+    /// The findings' severity.
     pub severity: Severity,
     /// One line.
     pub text: String,

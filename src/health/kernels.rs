@@ -25,7 +25,7 @@ fn numbers(version: &str) -> Vec<u32> {
 }
 
 impl BootedBy {
-    /// Its version, as far as that is known.
+    /// The release's version, as far as that is known.
     pub fn text(&self) -> Option<&str> {
         match self {
             BootedBy::Version(version) => Some(version),
@@ -34,7 +34,7 @@ impl BootedBy {
         }
     }
 
-    /// Whether it is older than the version `own`, if that is known.
+    /// Whether the release is older than the version `own`, if that is known.
     pub fn is_older_than(&self, own: &str) -> Option<bool> {
         match self {
             BootedBy::Version(version) => Some(numbers(version) < numbers(own)),

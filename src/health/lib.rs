@@ -13,6 +13,7 @@
 //! | `observation` | asks every process, with time limits |
 //! | `progress` | finds replicas whose outputs or disk requests do not complete |
 //! | `log_lag` | finds storage nodes that are still catching up with a machine log |
+//! | `snapshots` | finds the VMs whose machine logs cannot be shortened |
 //! | `finding` | the problems, their severity, and their texts |
 //! | `safe_mode` | why a VM runs in safe mode, and the remedy |
 //! | `scheduled` | finds scheduled snapshots that have failed or are overdue |
@@ -22,6 +23,7 @@
 //! | `machines` | which process is on which machine, and what is wrong with each machine |
 //! | `storage` | the state of volumes and machine logs |
 //! | `vms` | the state of VMs |
+//! | `services` | which of Compose's services work |
 //! | `availability` | which services are up |
 //! | `remedy` | what to do about a finding |
 //! | `brief` | shortens long lists |

@@ -49,7 +49,8 @@ pub(super) async fn behind<F: Future<Output = Option<Status>>>(
     behind
 }
 
-/// Those nodes for each VM in `view`. `figures` has a first status of each, and `timeout` limits every later question.
+/// The lagging log nodes for each VM in `view`. `figures` has a first status of each, and `timeout` limits every later
+/// question.
 pub(super) async fn watch(view: &View, figures: &Figures, timeout: Duration) -> BTreeMap<String, BTreeSet<NodeId>> {
     let mut watching = JoinSet::new();
     for (name, vm) in &view.vms {

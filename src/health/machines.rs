@@ -21,11 +21,11 @@ const CLOCK_DIFFERENCE_S: u64 = 10;
 /// How a machine is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct MachineHealth {
-    /// Its state.
+    /// The machine's state.
     pub state: MachineState,
     /// The role of its arbiter, if it has one.
     pub arbiter: Option<ArbiterRole>,
-    /// Its disks, as far as it reports them.
+    /// The machine's disks, as far as it reports them.
     pub disks: Vec<Disk>,
     /// What would not work if it were lost now. Empty: the loss would be survived.
     pub if_lost: Vec<Harm>,
@@ -37,9 +37,9 @@ pub struct MachineHealth {
 pub enum MachineState {
     /// Nothing is wrong with it.
     Up,
-    /// It answers, but has a problem.
+    /// The machine answers, but has a problem.
     Impaired,
-    /// It is being removed.
+    /// The machine is being removed.
     Leaving,
     /// None of its processes answers.
     Down,
@@ -49,18 +49,18 @@ pub enum MachineState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ArbiterRole {
-    /// It leads the others.
+    /// The arbiter leads the others.
     Leader,
-    /// It votes, or should.
+    /// The arbiter votes, or should.
     Voter,
-    /// It is joining or leaving, and does not vote.
+    /// The arbiter is joining or leaving, and does not vote.
     Changing,
 }
 
 /// The processes of a machine.
 #[derive(Default)]
 struct Machine<'a> {
-    /// Its entry in the roster, if there is one.
+    /// The machine's entry in the roster, if there is one.
     member: Option<&'a Member>,
     arbiters: Vec<ArbiterMode>,
     nodes: Vec<NodeId>,

@@ -77,7 +77,7 @@ pub struct Observation {
     pub(super) arbiters: BTreeMap<String, ArbiterMode>,
     /// The storage nodes that answer.
     pub(super) nodes: BTreeMap<NodeId, NodeState>,
-    /// Those of them that find their disk sick.
+    /// The answering storage nodes that find their disk sick.
     pub(super) sick_nodes: BTreeMap<NodeId, DiskHealth>,
     /// The reports of the agents, by host.
     pub(super) agents: BTreeMap<String, HostReport>,
@@ -98,9 +98,9 @@ pub struct Observation {
 pub(super) enum ArbiterMode {
     Leader,
     Follower,
-    /// It serves clients, but does not vote.
+    /// The arbiter serves clients, but does not vote.
     Observer,
-    /// It answers, but is not part of a majority.
+    /// The arbiter answers, but is not part of a majority.
     Isolated,
     Silent,
 }

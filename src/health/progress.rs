@@ -26,11 +26,11 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub enum Stall {
     /// The guest's disk requests.
     Disk,
-    /// Its packets.
+    /// The guest's packets.
     Network,
-    /// Its console output.
+    /// The guest's console output.
     Console,
-    /// Its instructions: it is stopped until its standby catches up.
+    /// The guest's instructions: it is stopped until its standby catches up.
     Guest,
 }
 

@@ -13,9 +13,9 @@ use super::observation::Observation;
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// Its container image, root image or built-in guest. A shared VM has the images of its services.
+    /// The VM's container image, root image or built-in guest. A shared VM has the images of its services.
     pub image: Option<String>,
-    /// Its published ports, as `--publish` takes them.
+    /// The VM's published ports, as `--publish` takes them.
     pub ports: Vec<String>,
     /// The time since its guest has booted, if that was seen to run. A failover does not reset it.
     pub uptime_ms: Option<u64>,
@@ -24,7 +24,7 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// That of an observed VM.
+    /// The summary of an observed VM.
     pub fn of(seen: &Observation, name: &str) -> Self {
         let (vm, told) = (&seen.view.vms[name], seen.descriptions.get(name).cloned().unwrap_or_default());
         let spec = vm.spec.as_ref().map(|spec| &spec.is);

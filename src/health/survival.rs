@@ -46,11 +46,11 @@ impl Serialize for Harm {
 /// Machines of which some are needed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Quorum {
-    /// Those that can be counted on.
+    /// The machines that can be counted on.
     pub machines: Vec<String>,
     /// How many are needed.
     pub needed: usize,
-    /// Whether it is set up to survive the loss of a machine.
+    /// Whether the quorum is set up to survive the loss of a machine.
     pub is_redundant: bool,
 }
 

@@ -58,7 +58,7 @@ pub struct ProcessVersion {
     pub name: Option<String>,
     /// The name of its host, or its address.
     pub host: String,
-    /// Its version. `None`: it does not answer.
+    /// The process's version. `None`: it does not answer.
     pub version: Option<String>,
 }
 

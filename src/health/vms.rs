@@ -28,21 +28,21 @@ use super::{safe_mode, services, snapshots};
 pub enum VmState {
     /// No host runs it.
     Down,
-    /// Its replicas wait: for a standby before the first start, for the arbiter, or for storage.
+    /// The VM's replicas wait: for a standby before the first start, for the arbiter, or for storage.
     Waiting,
     /// A host runs it, but its outputs or its writes do not complete.
     Stalled,
     /// The replica that runs it does not answer.
     Unknown,
-    /// It runs, and fails its health check.
+    /// The VM runs, and fails its health check.
     Unhealthy,
-    /// It runs without a standby.
+    /// The VM runs without a standby.
     Unprotected,
-    /// It runs, and its state is being sent to a standby.
+    /// The VM runs, and its state is being sent to a standby.
     Joining,
-    /// It has a standby, but its volume lacks copies, or it would not survive the loss of its host.
+    /// The VM has a standby, but its volume lacks copies, or it would not survive the loss of its host.
     Degraded,
-    /// It works, and would survive the loss of its host.
+    /// The VM works, and would survive the loss of its host.
     Protected,
 }
 
@@ -71,19 +71,19 @@ impl Serialize for VmState {
 /// How a VM is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmHealth {
-    /// Its state.
+    /// The VM's state.
     pub state: VmState,
-    /// Whether it is down on purpose: it was stopped, or has ended successfully.
+    /// Whether the VM is down on purpose: it was stopped, or has ended successfully.
     pub is_stopped: bool,
     /// What would keep it from working if the host that runs it were lost now.
     pub if_lost: Vec<Harm>,
     /// Whether each of Compose's services in it runs and passes its health check.
     pub services: BTreeMap<String, bool>,
-    /// Its guest's memory, if that was observed.
+    /// The VM's guest's memory, if that was observed.
     pub memory: Option<GuestMemory>,
     /// The inodes of its volumes, as far as they were observed.
     pub inodes: VolumeInodes,
-    /// Whether it is down because its application has failed, and not for a fault of the cluster.
+    /// Whether the VM is down because its application has failed, and not for a fault of the cluster.
     pub(super) has_failed: bool,
 }
 
@@ -185,7 +185,7 @@ impl Case<'_> {
         placement.is.ended.is_some() && !self.vm.spec.as_ref().is_some_and(|it| placement.is.is_to_restart(&it.is))
     }
 
-    /// Whether it is down because its guest has ended by itself. `is_hindered`: the agents have advice about it.
+    /// Whether the VM is down because its guest has ended by itself. `is_hindered`: the agents have advice about it.
     fn has_failed(&self, is_hindered: bool) -> bool {
         let Some(placement) = self.vm.placement.as_ref().map(|placement| &placement.is) else { return false };
         if self.vm.runner().is_some() || self.is_stopped() || placement.ends_in_a_row() == 0 {
@@ -202,7 +202,7 @@ impl Case<'_> {
         self.has_ended() && self.vm.placement.as_ref().is_some_and(|placement| !placement.is.has_crashed())
     }
 
-    /// Whether it should run. Of a VM that is run by hand, that is only known while it has a replica.
+    /// Whether the VM should run. Of a VM that is run by hand, that is only known while it has a replica.
     fn is_due(&self) -> bool {
         !self.is_stopped() && (self.vm.spec.is_some() || self.vm.condition() == Condition::Waiting)
     }

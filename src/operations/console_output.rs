@@ -17,7 +17,7 @@ impl ConsoleOutput {
         Self::attach_to(None, hosts, lines).await
     }
 
-    /// The same. With a `vm`, it attaches to no other.
+    /// Attaches, and returns the last `lines` of the output so far. With a `vm`, it attaches to no other.
     pub async fn attach_to(vm: Option<&str>, hosts: Consoles, lines: usize) -> anyhow::Result<(Self, Vec<Piece>)> {
         let (output, mut pieces) = Self::attach_at(vm, hosts, 0).await?;
         keep_last_lines(&mut pieces, lines);

@@ -187,12 +187,12 @@ pub fn is_used() -> bool {
     volumes::data_directory("compose").is_ok_and(|directory| directory.join("host/arbiter").exists())
 }
 
-/// The same, unless this user has never had one.
+/// Opens the cluster of this machine alone, unless this user has never had one.
 pub async fn open_if_used() -> anyhow::Result<Option<(Managed, InUse)>> {
     if is_used() { open().await.map(Some) } else { Ok(None) }
 }
 
-/// Its arbiter. Unless `may_start`, only if that runs.
+/// The arbiter of the cluster of this machine alone. Unless `may_start`, only if that runs.
 pub async fn reach(may_start: bool) -> anyhow::Result<Option<(ArbiterUri, InUse)>> {
     if may_start || !is_used() {
         return Ok(open_if_used().await?.map(|(managed, in_use)| (managed.arbiter, in_use)));

@@ -145,8 +145,8 @@ impl Managed {
         Ok(())
     }
 
-    /// The same for an order that removes a VM's records. If the answer to it is lost, the next attempt finds nothing to
-    /// remove: `remains` says whether there is anything left.
+    /// Like `write`, for an order that removes a VM's records. If the answer to it is lost, the next attempt finds
+    /// nothing to remove: `remains` says whether there is anything left.
     pub async fn remove(
         &self,
         name: &str,

@@ -93,7 +93,8 @@ pub async fn unmark_finished(managed: &Managed, vm: &str, only: Option<&str>) ->
 pub struct Interrupted(Vec<Container>);
 
 impl Interrupted {
-    /// Those that run now, or ran when the VM was stopped. If it does not say, those for whose end no other one waits.
+    /// The services that run now, or ran when the VM was stopped. If it does not say, those for whose end no other one
+    /// waits.
     pub async fn of(vm: &Vm) -> Self {
         let (program, shown) = (vm.program(), ask(vm, ANSWER_TIMEOUT).await);
         let mut skipped = Vec::from_iter(program.skipped_at_boot().cloned());

@@ -32,7 +32,7 @@ pub async fn stop(name: &str, managed: &Managed, grace: Duration) -> anyhow::Res
     stop_guest(name, managed, grace).await
 }
 
-/// The same for a caller that looks after the services of a shared VM.
+/// Like `stop`, for a caller that looks after the services of a shared VM.
 pub(super) async fn stop_guest(name: &str, managed: &Managed, grace: Duration) -> anyhow::Result<ExitCode> {
     let stop = || async { Ports::of(name, &managed.consoles(name).await?).stop(Some(name), grace).await };
     let mut loss = None;

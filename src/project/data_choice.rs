@@ -37,7 +37,7 @@ impl FromStr for DataChoice {
 }
 
 impl DataChoice {
-    /// Its directory as the project has it: absolute, and without `..`.
+    /// The choice's directory as the project has it: absolute, and without `..`.
     pub(super) fn path(&self, project: &Path) -> PathBuf {
         let mut path = PathBuf::new();
         for part in project.join(&self.directory).components() {

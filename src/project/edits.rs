@@ -118,7 +118,7 @@ impl Stack<'_> {
         }
     }
 
-    /// The same for all directories of these services.
+    /// Warns of edited files in all directories of these services.
     pub(super) async fn warn_of_edits(&self, services: &[String]) -> anyhow::Result<()> {
         let services = services.iter().filter_map(|name| self.project.services.get(name));
         let mut directories = Directory::of_services(self.project, services);

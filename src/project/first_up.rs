@@ -201,7 +201,7 @@ impl<'a> FirstUp<'a> {
         Ok(())
     }
 
-    /// Those of which Docker has a container, or data in a volume.
+    /// The services of which Docker has a container, or data in a volume.
     pub(super) fn known_to_docker(&self) -> BTreeSet<String> {
         let is_known = |docker: &Docker, service: &Service| {
             docker.containers.iter().any(|it| it.service_in(&self.project.name) == Some(&service.name))

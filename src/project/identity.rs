@@ -20,7 +20,7 @@ const MAX_HASHES: usize = 32;
 struct Folder {
     /// Without symbolic links.
     path: PathBuf,
-    /// Its inode's number and time of birth, which a rename keeps. A device's number may change at each boot.
+    /// The folder's inode's number and time of birth, which a rename keeps. A device's number may change at each boot.
     inode: Option<(u64, u64)>,
 }
 
@@ -183,12 +183,12 @@ impl Identity {
         self.on_computer_of(here).any(|it| it.project == here.project && it.path().exists())
     }
 
-    /// Whether it keeps a directory above that one.
+    /// Whether the project keeps a directory above `here`.
     pub fn keeps_outer(&self, here: &Location) -> bool {
         self.on_computer_of(here).any(|it| here.path().starts_with(it.path()))
     }
 
-    /// Whether it keeps a directory inside that one.
+    /// Whether the project keeps a directory inside `here`.
     pub fn keeps_inner(&self, here: &Location) -> bool {
         self.on_computer_of(here).any(|it| it.path().starts_with(here.path()))
     }

@@ -21,7 +21,7 @@ pub(super) struct Candidate {
     pub volume: String,
     /// Completes "The volume …".
     pub reason: String,
-    /// Whether it has that directory as its root, so that it can take its place.
+    /// Whether the candidate has that directory as its root, so that it can take its place.
     pub is_exact: bool,
 }
 

@@ -175,7 +175,7 @@ async fn after_dependencies(
 /// The services whose work has ended, each with whether it has succeeded.
 type Progress = watch::Sender<BTreeMap<String, bool>>;
 
-/// The same, for `work` that returns whether it was possible. Others can follow its `progress`.
+/// Runs `work` on services, which returns whether it was possible. Others can follow its `progress`.
 async fn with_progress(
     project: &Project,
     services: &[&String],
@@ -254,13 +254,13 @@ impl<'a> Stack<'a> {
         Ok(self.managed.view()?.vms.values().filter_map(project_of).collect())
     }
 
-    /// The same, with those that have left services to Docker.
+    /// The projects that have VMs, or have left services to Docker.
     pub async fn all_projects(&self) -> anyhow::Result<BTreeSet<String>> {
         let recorded = engines::record(&self.managed.writer.sessions).peek().await?;
         Ok(self.projects()?.into_iter().chain(recorded.into_keys()).collect())
     }
 
-    /// Those of which a VM runs.
+    /// The projects of which a VM runs.
     fn running_projects(&self) -> anyhow::Result<BTreeSet<String>> {
         let view = self.managed.view()?;
         let running = view.vms.values().filter(|vm| vm.runner().is_some());

@@ -17,17 +17,17 @@ const ASK_EVERY: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
-    /// It has never run.
+    /// The service has never run.
     Created,
     /// A host runs it.
     Running,
-    /// Its operator has paused it.
+    /// The service's operator has paused it.
     Paused,
     /// No host runs it, but one is to.
     Restarting,
-    /// It has ended.
+    /// The service has ended.
     Exited,
-    /// It was lost with its hosts.
+    /// The service was lost with its hosts.
     Dead,
 }
 
@@ -37,11 +37,11 @@ pub enum State {
 pub struct Listed {
     /// The name of its VM, or of its container.
     pub name: String,
-    /// Its project.
+    /// The service's project.
     pub project: String,
-    /// Its name in the files.
+    /// The service's name in the files.
     pub service: String,
-    /// Its image.
+    /// The service's image.
     pub image: String,
     /// See the type.
     pub state: State,
@@ -56,7 +56,7 @@ pub struct Listed {
     pub unreachable: Option<String>,
     /// The host that runs it.
     pub host: Option<String>,
-    /// Its published ports, as `--publish` takes them.
+    /// The service's published ports, as `--publish` takes them.
     pub ports: Vec<String>,
     /// The own address of its VM.
     #[serde(skip_serializing_if = "Option::is_none")]

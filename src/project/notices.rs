@@ -12,9 +12,9 @@ use super::Stack;
 /// The hashes of a project's notices.
 #[derive(Default)]
 pub(super) struct Notices {
-    /// Those that earlier commands have printed.
+    /// The notices that earlier commands have printed.
     earlier: BTreeSet<u32>,
-    /// Those that apply now.
+    /// The notices that apply now.
     current: BTreeSet<u32>,
 }
 

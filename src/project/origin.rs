@@ -37,7 +37,7 @@ pub(super) struct Directory<'a> {
     pub shown: String,
     /// The directories in it that have volumes of their own.
     pub inner: Vec<PathBuf>,
-    /// Whether it only gives a named volume its first files (`from:`).
+    /// Whether the directory only gives a named volume its first files (`from:`).
     pub is_seed: bool,
     /// The size that the files give the volume.
     pub size: Option<u64>,
@@ -62,7 +62,7 @@ impl<'a> Directory<'a> {
         })
     }
 
-    /// Those that these services mount.
+    /// The directories that these services mount.
     pub fn of_services<'s>(project: &'a Project, services: impl IntoIterator<Item = &'s Service>) -> Vec<Self> {
         let keys = BTreeSet::from_iter(services.into_iter().flat_map(|it| &it.volumes).map(|mount| &mount.volume));
         keys.into_iter().filter_map(|key| Directory::of(project, key)).collect()
@@ -73,7 +73,7 @@ impl<'a> Directory<'a> {
         on_a_thread(move || Ok(Contents::of(&path, &inner)?)).await
     }
 
-    /// Its fingerprint, if it has data. Otherwise unrelated directories may have the same.
+    /// The directory's fingerprint, if it has data. Otherwise unrelated directories may have the same.
     pub async fn distinct_fingerprint(&self) -> Option<[u8; 8]> {
         let read = async || self.contents().await.ok().filter(|it| it.bytes > 0).map(|it| it.fingerprint);
         *self.fingerprint.get_or_init(read).await
@@ -83,7 +83,7 @@ impl<'a> Directory<'a> {
 /// The copy with which a volume has begun.
 pub(super) struct FirstCopy {
     pub fingerprint: [u8; 8],
-    /// It was made before this time, in nanoseconds since 1970.
+    /// The copy was made before this time, in nanoseconds since 1970.
     pub before_ns: u64,
 }
 

@@ -18,7 +18,7 @@ use super::start::awaited;
 /// A pod in the course of an `up`.
 pub(super) struct Pod<'a> {
     pub settings: &'a Settings<'a>,
-    /// Whether it has got its settings, once that was tried.
+    /// Whether the pod has got its settings, once that was tried.
     is_ready: Cell<Option<bool>>,
     /// If a change has booted it: its specification before that.
     old: RefCell<Option<VmSpec>>,

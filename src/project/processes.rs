@@ -16,11 +16,11 @@ use super::pod::ANSWER_TIMEOUT;
 /// A process in a service.
 #[derive(Clone, Debug)]
 pub struct Process {
-    /// Its service.
+    /// The process's service.
     pub service: String,
-    /// Its number, as the service knows it.
+    /// The process's number, as the service knows it.
     pub id: u32,
-    /// That of its parent.
+    /// The number of the process's parent.
     pub parent: u32,
     /// The name of its user in the service's image, or else the number.
     pub user: String,
@@ -28,9 +28,9 @@ pub struct Process {
     pub age: Duration,
     /// The processor time that it has used.
     pub used: Duration,
-    /// Its terminal, or `?`.
+    /// The process's terminal, or `?`.
     pub terminal: String,
-    /// Its program and arguments.
+    /// The process's program and arguments.
     pub command: String,
 }
 
@@ -60,7 +60,7 @@ impl Process {
 }
 
 impl Stack<'_> {
-    /// Those of the `named` services, or of all.
+    /// The processes of the `named` services, or of all.
     pub(super) async fn processes_in_vms(&self, named: &[String]) -> anyhow::Result<Vec<Process>> {
         let (mut listed, mut all) = (self.list_vms(named).await?, Vec::new());
         listed.sort_by(|one, other| one.service.cmp(&other.service));

@@ -29,7 +29,7 @@ impl Stack<'_> {
         .map(|()| !listed.is_empty())
     }
 
-    /// Those of the `named` services, or of all, that have a VM and do not run.
+    /// The services that have a VM and do not run, among the `named` ones or all.
     pub(super) async fn stopped_in_vms(&self, named: &[String]) -> anyhow::Result<Vec<String>> {
         let stopped =
             self.list_vms(named).await?.into_iter().filter(|it| matches!(it.state, State::Created | State::Exited));

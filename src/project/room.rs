@@ -75,12 +75,12 @@ impl Stack<'_> {
         self.check_sizes(catalogue, &sizes).await
     }
 
-    /// The same for volumes of these sizes, each of which is first made on this computer.
+    /// Checks the room for volumes of these sizes, each of which is first made on this computer.
     async fn check_sizes(&self, catalogue: &Catalogue, sizes: &[u64]) -> anyhow::Result<Vec<u64>> {
         self.check_bytes(catalogue, sizes.iter().sum(), sizes.iter().copied().max().unwrap_or(0)).await
     }
 
-    /// The same for so many bytes that go straight to the storage nodes.
+    /// Checks the room for so many bytes that go straight to the storage nodes.
     pub(super) async fn check_room_in_store(&self, catalogue: &Catalogue, bytes: u64) -> anyhow::Result<Vec<u64>> {
         self.check_bytes(catalogue, bytes, 0).await
     }

@@ -68,7 +68,8 @@ pub struct Up {
     pub keeps_schedule: bool,
     /// Whether new images boot without a snapshot of the project.
     pub skips_snapshot: bool,
-    /// Whether it prints the new ones among the project's `notices`. Otherwise the caller has printed them all.
+    /// Whether the command prints the new ones among the project's `notices`. Otherwise the caller has printed them
+    /// all.
     pub prints_file_notices: bool,
     /// Whether the caller judges the services' exit statuses.
     pub expects_exits: bool,
@@ -269,7 +270,7 @@ impl<'a> Plan<'a> {
         for pod in pods.iter().filter(|_| started.is_err()) {
             pod.recover(&stack, &self.services, self.options.grace).await.unwrap_or_else(|error| note!("{error:#}"));
         }
-        // The other services need their backups even if one has failed.
+        // The other services need their scheduled backups even if one has failed.
         started.and(self.store_schedule(&stack, schedule).await)?;
         if let Some(safeguard) = stack.safeguard.take() {
             safeguard.succeed(self.options.services.is_empty()).await;

@@ -16,12 +16,12 @@ use super::Stack;
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct UsedImage {
-    /// Its digest. `None`: the service shares a VM, and this computer does not have the image.
+    /// The image's digest. `None`: the service shares a VM, and this computer does not have the image.
     #[serde(rename = "ID")]
     pub id: Option<String>,
     /// The name of the VM that the service has, or would have alone.
     pub container_name: String,
-    /// Its name without the tag.
+    /// The image's name without the tag.
     pub repository: String,
     /// Empty if a digest names it.
     pub tag: String,
@@ -63,7 +63,7 @@ impl Stack<'_> {
         Ok(None)
     }
 
-    /// Those of the `named` services that have VMs, or of all.
+    /// The images of the `named` services that have VMs, or of all.
     pub(super) async fn images_of_vms(&self, named: &[String]) -> anyhow::Result<Vec<UsedImage>> {
         let (store, mut used) = (Store::open()?, Vec::new());
         for (vm, service) in self.vms(named)? {

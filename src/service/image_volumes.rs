@@ -29,8 +29,8 @@ pub fn needed(project: &Project, service: &Service, image: &Tree) -> anyhow::Res
     Ok(volumes)
 }
 
-/// Those of the `declared` paths that are in no mount of the service, nor in each other: a second volume there would
-/// hide what the first one has stored. An error has a path that is no mount point.
+/// The `declared` paths that are in no mount of the service, nor in each other: a second volume there would hide what
+/// the first one has stored. An error has a path that is no mount point.
 fn uncovered(service: &Service, image: &Tree, declared: Vec<String>) -> Vec<Result<String, String>> {
     if declared.is_empty() {
         return Vec::new();

@@ -289,7 +289,7 @@ fn warn_of_missing_cluster(Service { name, protection: own, .. }: &Service) {
     }
 }
 
-/// Those of a service's ports that the hosts open.
+/// The ports of a service that the hosts open.
 fn host_ports(service: &Service) -> impl Iterator<Item = &Port> {
     let is_own = |port| service.address.as_ref().is_some_and(|address| is_only_at(address, &published(port, 1)));
     service.ports.iter().filter(move |port| !is_own(port))
@@ -405,7 +405,7 @@ impl<'a> Settings<'a> {
         self.launch.card.iter().filter_map(Card::membership).flat_map(|membership| membership.networks.keys())
     }
 
-    /// The same, with the image's `VOLUME`s in the guest's memory.
+    /// These settings, with the image's `VOLUME`s in the guest's memory.
     pub fn without_image_volumes(&self) -> Self {
         let mut settings = Settings { image_volumes: Vec::new(), ..self.clone() };
         match &mut settings.shares {

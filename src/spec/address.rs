@@ -22,7 +22,7 @@ pub struct OpenPorts {
 }
 
 impl OpenPorts {
-    /// Those of these published ports. One that is bound to another address stays closed.
+    /// The open ports for these published ports. One that is bound to another address stays closed.
     pub fn of(address: &Address, published: &[Ports]) -> Vec<Self> {
         let is_open = |ports: &&Ports| ports.ip().is_none_or(|ip| ip.is_unspecified()) || is_only_at(address, ports);
         let mut all = Vec::from_iter(published.iter().filter(is_open).flat_map(|ports| {
@@ -76,7 +76,7 @@ impl FromStr for OpenPorts {
 }
 
 impl VmSpec {
-    /// Its `--address`.
+    /// The VM's `--address`.
     pub fn address(&self) -> Option<Address> {
         self.guest.as_ref()?.options.vm.address.clone()
     }
@@ -91,7 +91,7 @@ impl VmSpec {
         }
     }
 
-    /// That one, or a fixed one on the LAN.
+    /// The VM's routed address, or a fixed one on the LAN.
     pub fn fixed_address(&self) -> Option<Ipv4Addr> {
         self.routed_address().or_else(|| self.address()?.ip)
     }

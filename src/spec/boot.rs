@@ -296,7 +296,7 @@ impl Program {
         self.settings_below(image, mounts, directory, &self.covered(mounts.named.len().max(mounts.disk.len()))?)
     }
 
-    /// The same for a guest whose volumes and tmpfs are at the directories `covered`.
+    /// The kernel's settings for a guest whose volumes and tmpfs are at the directories `covered`.
     fn settings_below(
         &self,
         image: &Tree,

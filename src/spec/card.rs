@@ -20,7 +20,7 @@ pub const ROUTER: Ipv4Addr = Ipv4Addr::new(169, 254, 0, 1);
 pub enum Link {
     /// User-mode networking.
     User,
-    /// The same, as a member of networks between VMs.
+    /// User-mode networking, as a member of networks between VMs.
     Member(#[serde(with = "as_text::one")] Membership),
     /// This TAP device.
     Tap(String),
@@ -66,7 +66,7 @@ impl Card {
         Card::plain(Link::User)
     }
 
-    /// The same for a member of networks between VMs.
+    /// A card with user-mode networking, for a member of networks between VMs.
     pub fn member(membership: Membership) -> Self {
         Card { spelling: membership.to_string(), ..Card::plain(Link::Member(membership)) }
     }
@@ -131,12 +131,12 @@ impl Card {
         &self.link
     }
 
-    /// The same link without the guest's settings, for a replica that boots nothing.
+    /// This card's link without the guest's settings, for a replica that boots nothing.
     pub(crate) fn without_settings(&self) -> Self {
         if self.membership().is_some() { Card::user() } else { Card::plain(self.link.clone()) }
     }
 
-    /// Its place in networks between VMs.
+    /// The card's place in networks between VMs.
     pub fn membership(&self) -> Option<&Membership> {
         if let Link::Member(membership) = &self.link { Some(membership) } else { None }
     }

@@ -35,7 +35,7 @@ pub fn between(old: &VmSpec, new: &VmSpec) -> Vec<String> {
     names.into_iter().filter(|name| !has_new_origin || *name != FILES).filter_map(line).collect()
 }
 
-/// The same in a few words.
+/// The differences between two specifications, in a few words.
 pub(super) fn kinds(old: &VmSpec, new: &VmSpec) -> Vec<&'static str> {
     const OPTIONS: &str = "program's options";
     /// Each with the first words of its lines.

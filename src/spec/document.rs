@@ -17,13 +17,13 @@ pub type UnknownFields = Map<String, Value>;
 /// What is wrong with a record.
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
-    /// It is too long.
+    /// The record is too long.
     #[error("it is longer than {MAX_BYTES} bytes")]
     Long,
-    /// It is not a valid JSON record.
+    /// The record is not a valid JSON record.
     #[error("it is damaged: {0}")]
     Json(serde_json::Error),
-    /// It is newer than this program.
+    /// The record is newer than this program.
     #[error("it is of version {0}; this program understands {VERSION}")]
     Version(u32),
 }

@@ -3,6 +3,7 @@
 //! | module | what is in it |
 //! | --- | --- |
 //! | [`document`] | the encoding of all records |
+//! | `as_text` | serializes values as people write them |
 //! | [`program`] | the settings of a Linux program, with [`mounts`] and [`health_check`] |
 //! | [`vm`] | the settings of a whole VM |
 //! | [`options`] | both, with those of a pair |
@@ -169,7 +170,7 @@ impl Guest {
         &self.options.program
     }
 
-    /// Whether it is a stock kernel.
+    /// Whether the guest is a stock kernel.
     pub fn is_stock(&self) -> bool {
         self.program().kernel.is_some()
     }
@@ -185,13 +186,14 @@ impl Guest {
 /// A root image, by its digest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
-    /// Its identity.
+    /// The image's identity.
     #[serde(flatten)]
     pub id: RootId,
     /// The container image that it was made of: `REPOSITORY@DIGEST`. `None`: a file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<String>,
-    /// Whether it is the file [`Guest::root`], unchanged. A host that has a file at that path then uses it instead.
+    /// Whether the image is the file [`Guest::root`], unchanged. A host that has a file at that path then uses it
+    /// instead.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_file: bool,
 }
@@ -300,17 +302,17 @@ impl VmSpec {
         self.guest.as_ref().map_or(Program::none(), Guest::program)
     }
 
-    /// The same from the next boot on.
+    /// The program of the VM's guest from the next boot on.
     pub fn next_program(&self) -> &Program {
         self.next_boot.as_ref().map_or(&self.guest, |next| &next.guest).as_ref().map_or(Program::none(), Guest::program)
     }
 
-    /// Its place in networks between VMs.
+    /// The VM's place in networks between VMs.
     pub fn membership(&self) -> Option<&Membership> {
         self.net.as_ref()?.membership()
     }
 
-    /// Its disk as the hypervisor takes it.
+    /// The VM's disk as the hypervisor takes it.
     pub fn disk_spec(&self) -> Option<&DiskSpec> {
         self.disk.as_ref().map(Disk::spec)
     }

@@ -26,20 +26,20 @@ pub enum Mount {
 /// A volume that lockstep makes when it is first used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NamedVolume {
-    /// Its name.
+    /// The volume's name.
     pub name: String,
     /// Where the program finds it: an absolute path without `.`, `..` or a `/` at its end.
     pub directory: String,
     /// Whether the program may only read it.
     pub read_only: bool,
-    /// Its least size, in bytes.
+    /// The volume's least size, in bytes.
     pub size: Option<u64>,
 }
 
 /// A file or directory of this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostFiles {
-    /// Its path here, as it was given: it begins with `/` or `.`.
+    /// The files' path on this host, as it was given: it begins with `/` or `.`.
     pub source: PathBuf,
     /// Where the program finds it, in the form of [`NamedVolume::directory`].
     pub target: String,
@@ -48,7 +48,7 @@ pub struct HostFiles {
 }
 
 impl HostFiles {
-    /// Whether it is inside one of these directories.
+    /// Whether the files are inside one of these directories.
     pub(crate) fn is_below(&self, directories: &[String]) -> bool {
         let target = Path::new(&self.target);
         directories.iter().any(|directory| target.starts_with(directory) && target != Path::new(directory))
@@ -223,7 +223,7 @@ impl WrittenMount {
 }
 
 impl WrittenMount {
-    /// The same mount, if its files of this host are relative to `directory`.
+    /// This mount, if its files of this host are relative to `directory`.
     pub fn below(&self, directory: &str) -> Self {
         let Mount::Host(files) = &self.mount else { return self.clone() };
         let mount = Mount::Host(HostFiles { source: Path::new(directory).join(&files.source), ..files.clone() });

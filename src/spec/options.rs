@@ -10,11 +10,11 @@ use crate::vm::VmSettings;
 /// All settings that have an option of their own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Options {
-    /// Those of a Linux program, a pod or a stock kernel.
+    /// The settings of a Linux program, a pod or a stock kernel.
     pub program: Program,
-    /// Those of the whole VM.
+    /// The settings of the whole VM.
     pub vm: VmSettings,
-    /// Those of its pair.
+    /// The settings of the VM's pair.
     pub pair: PairSettings,
 }
 

@@ -20,19 +20,19 @@ use super::mounts::{self, Directory, FileAccess, Mounts, Share, WrittenMount};
 /// How a Linux program is started. What is not set comes from its image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Program {
-    /// Its environment. Of two variables with one name, the later one counts.
+    /// The program's environment. Of two variables with one name, the later one counts.
     pub env: Vec<Variable>,
-    /// Its volumes, and files of the host.
+    /// The program's volumes, and files of the host.
     pub volumes: Vec<WrittenMount>,
     /// Directories that start empty, in memory.
     pub tmpfs: Vec<Directory>,
     /// Other owners and modes for files of the host.
     pub file_access: Vec<FileAccess>,
-    /// Its working directory.
+    /// The program's working directory.
     pub workdir: Option<String>,
     /// `USER[:GROUP]`, by name or number.
     pub user: Option<String>,
-    /// Whether it starts as in Docker: as the image's user, with the arguments after the entry point.
+    /// Whether the program starts as in Docker: as the image's user, with the arguments after the entry point.
     pub is_container: bool,
     /// Whether the root image has the host's files of [`volumes`](Self::volumes) already.
     pub host_files_in_root: bool,
@@ -42,9 +42,9 @@ pub struct Program {
     pub stop_signal: Option<String>,
     /// The guest's host name.
     pub hostname: Option<String>,
-    /// Whether it sees the clients of its published TCP ports by their own addresses.
+    /// Whether the program sees the clients of its published TCP ports by their own addresses.
     pub sees_clients: bool,
-    /// Its health check.
+    /// The program's health check.
     pub health: HealthCheck,
     /// The system calls that are printed.
     pub strace: Option<CallNames>,
@@ -64,7 +64,7 @@ pub struct Program {
     pub has_no_input: bool,
     /// More entries for its `/etc/hosts`, each as `NAME=ADDRESS`.
     pub extra_hosts: Vec<String>,
-    /// Its search domains, where `.` is none. Empty: those of the host.
+    /// The program's search domains, where `.` is none. Empty: those of the host.
     pub search_domains: Vec<String>,
     /// Whether all its sockets are open at its VM's own address.
     pub opens_all_ports: bool,
@@ -102,7 +102,7 @@ pub struct Container {
     pub shares: Vec<Share>,
     /// Beyond this, its processes are the first to be killed when the pod's memory runs out.
     pub memory_limit_mib: Option<u64>,
-    /// That of its processes.
+    /// The OOM score adjustment of the container's processes.
     pub oom_score_adj: Option<i16>,
     /// Without volumes that have a name, and without variables: the pod has those.
     pub program: Program,
@@ -199,7 +199,7 @@ impl Program {
         self.service.as_ref().filter(|service| !service.is_one_off)
     }
 
-    /// Its volumes, by kind. Fails if they contradict each other.
+    /// The program's volumes, by kind. Fails if they contradict each other.
     pub fn mounts(&self) -> anyhow::Result<Mounts> {
         let mounts = Mounts::sorted(self.volumes.iter().map(|volume| volume.mount().clone()))?;
         mounts.check_tmpfs(&self.tmpfs).map(|()| mounts)
@@ -263,7 +263,7 @@ impl fmt::Display for ServiceId {
 /// `NAME=VALUE`, or `NAME` alone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Variable {
-    /// Its name.
+    /// The variable's name.
     pub name: String,
     /// `None`: it is that in the environment of the process that boots the guest.
     pub value: Option<String>,

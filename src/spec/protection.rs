@@ -64,8 +64,8 @@ impl Quorum {
     /// The smallest one that survives the loss of a node.
     pub(crate) const TWO_OF_THREE: Quorum = Quorum { write: 2, nodes: 3 };
 
-    /// That for a VM in a cluster of so many hosts, each with a storage node. `None`: a log would not survive the loss
-    /// of a host, or the VM cannot have one.
+    /// The quorum for a VM in a cluster of so many hosts, each with a storage node. `None`: a log would not survive the
+    /// loss of a host, or the VM cannot have one.
     pub fn default_for(hosts: usize, method: Method, disk: Option<&DiskSpec>) -> Option<Self> {
         check(method, Some(ReleaseOn::Both), disk).ok()?;
         match hosts {

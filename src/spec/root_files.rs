@@ -34,7 +34,7 @@ pub struct ProgramRoot {
 }
 
 impl ProgramRoot {
-    /// Those of a VM, ordered by their services.
+    /// The program roots of a VM, ordered by their services.
     pub fn all(spec: &VmSpec) -> anyhow::Result<Vec<Self>> {
         let program = spec.guest.as_ref().context("it has no guest")?.program();
         if program.containers.is_empty() {
@@ -52,7 +52,7 @@ impl ProgramRoot {
         Ok(all)
     }
 
-    /// Its files in the `whole` image.
+    /// The program's files in the `whole` image.
     pub fn files(&self, whole: &Tree) -> anyhow::Result<Tree> {
         let mut own = Tree::default();
         own.graft(Path::new("/"), whole, whole.find(&self.directory).context("its image lacks a service")?);
@@ -71,7 +71,7 @@ pub fn with_host_files(mut image: Tree, mounts: &Mounts, disks: &[String]) -> an
     private_image(&image)
 }
 
-/// The same, and opens it for a machine. That reads it only once.
+/// Like `with_host_files`, and opens the image for a machine. That reads it only once.
 pub(super) fn open_with_host_files(
     mut image: Tree,
     mounts: &Mounts,
@@ -148,7 +148,7 @@ pub(super) fn warn_of_data_off_the_disk(image: &Tree, mount_points: &[String]) -
     Ok(())
 }
 
-/// The same warning for a VM that an agent will boot. This computer need not have its root image.
+/// Like `warn_of_data_off_the_disk`, for a VM that an agent will boot. This computer need not have its root image.
 pub fn warn_of_data_in_memory_for(spec: &VmSpec) -> anyhow::Result<()> {
     let (Some(guest @ Guest { root: Some(root), .. }), images @ 1..) = (&spec.guest, spec.disk_images()) else {
         return Ok(());

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use super::address::{Address, OpenPorts};
 
 lockstep_hypervisor::settings! {
-    /// They take effect at a boot. A new one goes last.
+    /// These settings take effect at a boot. A new one goes last.
     pub struct VmSettings {
         /// The name servers that the gateway asks; by default those of the host
         name_servers: Vec<IpAddr> => shown_dependent "forward-dns" "IP",

@@ -67,7 +67,7 @@ impl Agents {
         self.boot_at(&program(), host, namespace, options)
     }
 
-    /// The same with another copy or release of the program.
+    /// Like `boot`, with another copy or release of the program.
     pub fn boot_at(
         &mut self,
         program: &Path,
@@ -140,7 +140,7 @@ impl Agents {
         self.lockstep_at(&program(), words)
     }
 
-    /// The same with another copy or release of the program.
+    /// Like `lockstep`, with another copy or release of the program.
     pub fn lockstep_at(&self, program: &Path, words: &str) -> anyhow::Result<Output> {
         self.begin(program, words)?.output()
     }
@@ -152,7 +152,7 @@ impl Agents {
         Process::start(words, command, self.namespace.as_ref())
     }
 
-    /// The same for a command that must succeed. Returns its output.
+    /// Runs a `lockstep` command that must succeed. Returns its output.
     pub fn does(&self, words: &str) -> anyhow::Result<String> {
         let output = self.lockstep(words)?;
         let said = String::from_utf8_lossy(&output.stderr);

@@ -49,7 +49,7 @@ impl Cluster {
         Self::boot()?.form()
     }
 
-    /// The same, with more variables for all programs.
+    /// Like `start`, with more variables for all programs.
     pub fn with_environment(environment: &'static [(&'static str, &'static str)]) -> anyhow::Result<Self> {
         let mut cluster = Self::boot()?;
         cluster.environment = environment;

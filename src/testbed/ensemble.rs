@@ -34,7 +34,7 @@ impl Port {
         Ok(Port { number, _bound: bound })
     }
 
-    /// Its address for clients.
+    /// The port's address for clients.
     pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.number)
     }
@@ -121,7 +121,7 @@ impl Arbiters {
         Self::start_with(kind, count, Settings::default(), |_| None)
     }
 
-    /// The same with other settings. `detour` may return a port for the port of a server: then the first server
+    /// Like `start`, with other settings. `detour` may return a port for the port of a server: then the first server
     /// connects to that one instead. It works with Debian's servers only.
     pub fn start_with(
         kind: Kind,
@@ -182,7 +182,7 @@ impl Arbiters {
         format!("zk://{}{path}", self.addresses())
     }
 
-    /// The same, with server `first` first, so that clients ask it first.
+    /// The `--arbiter` URI, with server `first` first, so that clients ask it first.
     pub fn uri_beginning_with(&self, first: usize, path: &str) -> String {
         let mut addresses: Vec<String> = self.clients.iter().map(Port::address).collect();
         addresses.rotate_left(first);

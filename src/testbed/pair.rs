@@ -25,9 +25,9 @@ const ANSWER: Duration = Duration::from_secs(5);
 /// A host for replicas.
 #[derive(Clone, Debug)]
 pub struct Host {
-    /// Its name.
+    /// The host's name.
     pub name: String,
-    /// Its network namespace, if it is not that of this process.
+    /// The host's network namespace, if it is not that of this process.
     pub namespace: Option<Namespace>,
     /// `HOST:PORT` for consoles. Port 0 stands for any free one.
     pub control: String,
@@ -208,7 +208,7 @@ impl Pair {
 
 /// What replicas report about themselves.
 impl Process {
-    /// Its console port.
+    /// The replica's console port.
     pub fn control(&self) -> anyhow::Result<String> {
         self.address("console")
     }
@@ -223,7 +223,7 @@ impl Process {
         Ok(Watch::connect(&self.control()?, ANSWER).await?)
     }
 
-    /// Its status.
+    /// The replica's status.
     pub async fn status(&self) -> anyhow::Result<Status> {
         Ok(self.watch().await?.status().await?)
     }

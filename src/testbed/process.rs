@@ -64,7 +64,7 @@ pub fn lockstep(arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Comma
     lockstep_at(&program(), arguments)
 }
 
-/// The same with another copy or release of the program.
+/// A `lockstep` command with another copy or release of the program.
 pub fn lockstep_at(program: &Path, arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Command {
     let mut command = Command::new(program);
     command.args(arguments).env_remove("LOCKSTEP_LOG").env_remove("RUST_BACKTRACE");
@@ -173,8 +173,8 @@ impl Process {
         Self::start(name, command, namespace)
     }
 
-    /// The same for a daemon, from any copy or release of the program. It gets a session of its own, as the processes
-    /// of agents do: Linux divides the processors between sessions, so a busy VM would otherwise starve it.
+    /// Starts a daemon, from any copy or release of the program. It gets a session of its own, as the processes of
+    /// agents do: Linux divides the processors between sessions, so a busy VM would otherwise starve it.
     pub fn daemon(
         program: &Path,
         name: &str,
@@ -201,7 +201,7 @@ impl Process {
         self.stdout.read(stdout).and_then(|()| self.stderr.read(stderr)).context("cannot start a thread")
     }
 
-    /// Its network namespace, if it is not that of this process.
+    /// The process's network namespace, if it is not that of this process.
     pub fn namespace(&self) -> Option<&Namespace> {
         self.namespace.as_ref()
     }
@@ -239,7 +239,7 @@ impl Process {
         })
     }
 
-    /// Its process ID.
+    /// The process's process ID.
     pub fn pid(&self) -> Pid {
         Pid::from_raw(self.child.id() as i32)
     }
@@ -265,12 +265,12 @@ impl Process {
         self.stderr.finish();
     }
 
-    /// Whether it was seen to end: by [`Process::kill`], [`Process::ends`] or [`Process::ended`].
+    /// Whether the process was seen to end: by [`Process::kill`], [`Process::ends`] or [`Process::ended`].
     pub fn is_over(&self) -> bool {
         self.ended.is_some()
     }
 
-    /// Whether it has ended. It may not have been waited for.
+    /// Whether the process has ended. It may not have been waited for.
     pub fn has_ended(&self) -> bool {
         let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
         self.ended.is_some() || waitid(Id::Pid(self.pid()), flags).is_ok_and(|status| status != WaitStatus::StillAlive)
@@ -307,13 +307,13 @@ impl Process {
         Ok(status)
     }
 
-    /// The same. Returns its status and output.
+    /// Waits until the process has ended by itself. Returns its status and output.
     pub fn output(mut self) -> anyhow::Result<Output> {
         let status = self.ends()?;
         Ok(Output { status, stdout: self.stdout.bytes(), stderr: self.stderr.bytes() })
     }
 
-    /// The same. Returns its standard output, and fails if its status is not 0.
+    /// Waits until the process has ended by itself. Returns its standard output, and fails if its status is not 0.
     pub fn succeeds(self) -> anyhow::Result<String> {
         let name = self.name.clone();
         let output = self.output()?;

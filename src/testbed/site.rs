@@ -80,7 +80,7 @@ done); :"#;
 pub struct Namespace(String);
 
 impl fmt::Display for Namespace {
-    /// Its name for `ip`.
+    /// The namespace's name for `ip`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
@@ -178,9 +178,9 @@ pub enum Cable {
     Arbiter(usize),
     /// The path between two hosts on the network of the logging channels. Their paths to others are not affected.
     Between(usize, usize),
-    /// The same between two arbiters.
+    /// The path between two arbiters.
     BetweenArbiters(usize, usize),
-    /// The same between a host and an arbiter.
+    /// The path between a host and an arbiter.
     HostToArbiter(usize, usize),
 }
 

@@ -15,11 +15,11 @@ use super::site::{Machine, Namespace, Site, arbiter_address};
 
 /// A storage node.
 pub struct Node {
-    /// Its process.
+    /// The node's process.
     pub process: Process,
     /// The directory of its data.
     pub data: PathBuf,
-    /// Its address, without a port.
+    /// The node's address, without a port.
     pub address: String,
 }
 
@@ -79,7 +79,7 @@ impl Store {
         Self::start_with(site, files, size, "")
     }
 
-    /// The same, with more options for each node.
+    /// Like `start`, with more options for each node.
     pub fn start_with(site: Option<&Site>, files: TempDir, size: &str, options: &str) -> anyhow::Result<Self> {
         let arbiter = files.path().join("arbiter");
         std::fs::create_dir(&arbiter).context("cannot create a directory")?;

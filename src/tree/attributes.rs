@@ -22,7 +22,7 @@ pub enum Provenance {
     Host,
     /// A volume. That has no access control lists, so each file keeps those of the one that it replaces.
     Volume,
-    /// The same for an engine with `userns-remap`. The volume has a container's IDs, in which all other users of the
+    /// A volume for an engine with `userns-remap`. The volume has a container's IDs, in which all other users of the
     /// host are `nobody`. Its files get no privilege on the host that a container could not have given them.
     RemappedVolume(IdMaps),
 }

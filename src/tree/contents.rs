@@ -31,7 +31,7 @@ pub struct Contents {
     pub fingerprint: [u8; 8],
     /// The size of all regular files.
     pub bytes: u64,
-    /// The same without holes and further hard links.
+    /// The size of the regular files, without holes and further hard links.
     pub stored_bytes: u64,
     files: u64,
 }

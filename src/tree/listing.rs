@@ -38,7 +38,7 @@ struct Line {
     uid: u32,
     gid: u32,
     modified_ns: i64,
-    /// The same for all names of a file that has several.
+    /// A number that is the same for all names of a file that has several.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     inode: Option<u64>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -19,7 +19,7 @@ use crate::sparse::CHUNK_BYTES;
 use crate::stream::{Record, Writer};
 use crate::walk::{Files, Layout, Step, may_be_sparse, next_data, open, walk};
 
-/// These bound the memory for drafts, to about 60 MiB. What is beyond them is copied with the tree.
+/// These limits bound the memory for drafts, to about 60 MiB. What is beyond them is copied with the tree.
 const MAX_DRAFTS: usize = 250_000;
 const MAX_HASHES: usize = 1 << 20;
 

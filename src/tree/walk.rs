@@ -40,7 +40,7 @@ impl<P> Layout<P> {
         std::iter::once(&self.root).chain(self.grafts.values())
     }
 
-    /// The same layout with other parts. `None`: `map` has none for one of them.
+    /// This layout with other parts. `None`: `map` has none for one of them.
     pub fn try_map<Q>(&self, mut map: impl FnMut(&P) -> Option<Q>) -> Option<Layout<Q>> {
         let root = map(&self.root)?;
         let grafts = self.grafts.iter().map(|(inner, part)| Some((inner.clone(), map(part)?)));
@@ -150,7 +150,7 @@ pub struct Usage {
     pub files: u64,
     /// The size of the regular ones.
     pub bytes: u64,
-    /// Their blocks, without holes.
+    /// The regular files' blocks, without holes.
     pub stored_bytes: u64,
     /// Some names in the root.
     pub names: Vec<String>,

@@ -23,7 +23,7 @@ use super::{Scope, Target, services};
 pub struct Listing {
     /// What their processes have said.
     pub seen: Observation,
-    /// Its assessment.
+    /// The VM's assessment.
     pub health: Assessment,
     runs: BTreeMap<String, Run>,
 }
@@ -125,7 +125,7 @@ impl Listing {
         json
     }
 
-    /// The same with its commands and health checks, which may have passwords.
+    /// A VM's JSON with its commands and health checks, which may have passwords.
     pub fn details(&self, name: &str) -> Value {
         let mut json = self.json(name);
         set_specs(&mut json, &self.seen.view.vms[name], lockstep_spec::VmSpec::without_variables);

@@ -40,11 +40,11 @@ pub struct Scope {
 /// What a command does with a VM, and so what it finds on this machine although a cluster is configured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// It changes nothing, and finds all.
+    /// The command changes nothing, and finds all.
     Read,
-    /// It gives orders at the console port. It finds only a running VM of `run`, as released scripts expect.
+    /// The command gives orders at the console port. It finds only a running VM of `run`, as released scripts expect.
     Control,
-    /// It boots, changes or removes the VM, and finds nothing.
+    /// The command boots, changes or removes the VM, and finds nothing.
     Manage,
 }
 
@@ -53,7 +53,7 @@ pub enum Access {
 pub enum Target {
     /// A VM of a cluster, of a pair, or of Compose on this machine.
     Registered {
-        /// Its name.
+        /// The VM's name.
         name: String,
         /// The arbiter to ask for it.
         arbiter: ArbiterUri,
@@ -158,12 +158,12 @@ impl Target {
         }
     }
 
-    /// The same, once. The host that runs it comes first.
+    /// The present console ports of the VM's hosts. The host that runs it comes first.
     pub async fn addresses(&self) -> anyhow::Result<Vec<String>> {
         Ok(self.follow().await?.borrow().clone())
     }
 
-    /// Its name at its arbiter.
+    /// The VM's name at its arbiter.
     pub fn registered_name(&self) -> Option<&str> {
         match self {
             Target::Registered { name, .. } => Some(name),

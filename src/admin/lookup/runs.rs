@@ -35,7 +35,7 @@ pub struct Run {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     Running,
-    /// It is about to end, or is in another network namespace.
+    /// The process is about to end, or is in another network namespace.
     Unreachable,
     Ended,
 }
@@ -114,12 +114,12 @@ impl Run {
         self.state == State::Running
     }
 
-    /// Its name, or else its console port.
+    /// The VM's name, or else its console port.
     pub(super) fn label(&self) -> &str {
         if self.record.name.is_empty() { &self.record.console } else { &self.record.name }
     }
 
-    /// Its console port, or why it has none.
+    /// The VM's console port, or why it has none.
     pub(super) fn console(&self) -> anyhow::Result<String> {
         let name = self.label();
         match (self.state, self.record.exit_status) {

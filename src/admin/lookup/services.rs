@@ -2,8 +2,8 @@
 
 use lockstep_arbiter::uri::ArbiterUri;
 
-/// Its arbiter, which then runs until this process ends. `None`: this user has never had one, or it is idle and not
-/// `may_start`.
+/// The arbiter of Compose on this machine arbiter, which then runs until this process ends. `None`: this user has never
+/// had one, or it is idle and not `may_start`.
 #[cfg(feature = "full")]
 pub(super) async fn arbiter(may_start: bool) -> anyhow::Result<Option<ArbiterUri>> {
     use lockstep_operations::lone;
@@ -17,7 +17,7 @@ pub(super) async fn arbiter(may_start: bool) -> anyhow::Result<Option<ArbiterUri
     Ok(HELD.get().map(|(arbiter, _)| arbiter.clone()))
 }
 
-/// The same, also if this user has never had one.
+/// The arbiter of Compose on this machine, which is started even if this user has never had one.
 #[cfg(feature = "full")]
 pub(super) async fn start() -> anyhow::Result<Option<ArbiterUri>> {
     let _in_use = lockstep_operations::lone::open().await?;

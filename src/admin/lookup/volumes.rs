@@ -27,7 +27,7 @@ impl Scope {
         }
     }
 
-    /// The same, also if Compose has never run here.
+    /// The arbiter of the storage nodes, even if Compose has never run here.
     pub async fn new_storage(&self) -> anyhow::Result<Option<ArbiterUri>> {
         match &self.cluster {
             Some(arbiter) => Ok(Some(arbiter.clone())),

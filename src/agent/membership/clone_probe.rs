@@ -63,7 +63,7 @@ fn interface_with(address: IpAddr) -> Option<u32> {
 }
 
 impl CloneProbe {
-    /// It needs `CAP_NET_RAW`.
+    /// Opening the probe needs `CAP_NET_RAW`.
     pub fn open() -> anyhow::Result<Self> {
         let keys = local::keys()?.context("there are no keys")?;
         let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 /// Time limit for a connection to be accepted, and for a member's question.
 pub(crate) const ANSWER_TIME: Duration = Duration::from_secs(3);
 
-/// Those of these ports that accept no connection, each with the reason.
+/// The `ports` that accept no connection, each with the reason.
 pub(crate) async fn closed_ports(ports: impl IntoIterator<Item = SocketAddr>) -> BTreeMap<SocketAddr, ErrorKind> {
     let probe = |at| async move { connect(at).await.err().map(|error| (at, error.kind())) };
     JoinSet::from_iter(ports.into_iter().map(probe)).join_all().await.into_iter().flatten().collect()

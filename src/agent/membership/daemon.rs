@@ -48,7 +48,7 @@ const IDLE_PAUSE: Duration = Duration::from_secs(2);
 const SETTLED_PAUSE: Duration = Duration::from_secs(10);
 /// The shortest time between two starts of a process.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
-/// These arbiters share their processors and disks with VMs, and may be far apart. With the default times, a busy
+/// A roster's arbiters share their processors and disks with VMs, and may be far apart. With the default times, a busy
 /// moment would cost them their leader.
 const ARBITER_TIMES: &str = "--heartbeat 200 --election-timeout 750";
 /// This file in [`DATA`] says that the host's storage node has got its first volumes.

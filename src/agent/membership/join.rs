@@ -31,7 +31,7 @@ const DAEMON_TIMEOUT: Duration = Duration::from_secs(20);
 /// How a host appears in the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Newcomer {
-    /// Its name; by default the system's host name.
+    /// The host's name; by default the system's host name.
     pub name: Option<String>,
     /// The address at which the other hosts reach it; by default the one from which it reaches them.
     pub address: Option<IpAddr>,

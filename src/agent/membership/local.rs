@@ -54,7 +54,7 @@ pub(crate) fn use_keys(path: &Path) {
     lockstep_transport::configure(Settings { keys: Some(path.into()), ..lockstep_transport::settings() });
 }
 
-/// The same for the host's keys, even if root has others in its home directory.
+/// Makes this process use the host's keys and roster, even if root has others in its home directory.
 pub(crate) fn act_as_host() -> anyhow::Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "a host's keys and data belong to root: run this command as root");
     ensure!(
@@ -102,9 +102,9 @@ pub fn keys() -> anyhow::Result<Option<Keys>> {
 pub struct Membership {
     /// The ID of its keys.
     pub id: String,
-    /// Its name.
+    /// The host's name.
     pub name: String,
-    /// Its copy of the roster.
+    /// The host's copy of the roster.
     pub roster: Arc<Roster>,
 }
 
@@ -121,7 +121,7 @@ impl Membership {
         roster::current().and_then(|roster| roster.with_id(&self.id)?.1.address).is_some_and(lacks_address)
     }
 
-    /// The same as [`find`](Self::find), or an error that says how to get into one.
+    /// The result of [`find`](Self::find), or an error that says how to get into a cluster.
     pub fn required() -> anyhow::Result<Self> {
         Self::find()?.context(
             "this computer is in no cluster: `lockstep cluster init` makes one, `join` adds a host, and `login` an \

@@ -107,20 +107,20 @@ enum Request {
 pub struct Claim {
     /// The member's ID.
     pub id: String,
-    /// That address.
+    /// The address that the member claims.
     pub address: IpAddr,
     /// Whether the machine has it.
     pub has_address: bool,
-    /// That of its daemon's [`Greeting`].
+    /// The instance in the [`Greeting`] of the member's daemon.
     pub instance: Option<u64>,
 }
 
 /// What a host knows.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Greeting {
-    /// Its roster.
+    /// The host's roster.
     pub roster: Roster,
-    /// Its clock, in seconds since 1970.
+    /// The host's clock, in seconds since 1970.
     pub time_s: u64,
     /// The [number](INSTANCE) of its daemon, from version 5 on.
     #[serde(default)]
@@ -130,9 +130,9 @@ pub struct Greeting {
 /// A newcomer's request to be listed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Application {
-    /// Its name.
+    /// The applicant's name.
     pub name: String,
-    /// Its entry.
+    /// The applicant's entry.
     pub member: Member,
     /// Ports at which it listens now, so that a firewall is noticed before the cluster depends on it.
     pub ports: Vec<u16>,
@@ -368,7 +368,7 @@ pub async fn ask(host: impl ToSocketAddrs, id: &str) -> anyhow::Result<Answer> {
     Ok(greet(host, id).await?.0)
 }
 
-/// The same. After a greeting, it also returns the connection.
+/// Asks a host as the member with this ID. After a greeting, it also returns the connection.
 pub(crate) async fn greet(host: impl ToSocketAddrs, id: &str) -> anyhow::Result<(Answer, Option<Greeted>)> {
     let asking = async {
         let mut socket = connect(host).await?;
@@ -476,9 +476,9 @@ pub(crate) enum News {
     Removed,
     /// This roster is newer.
     Roster(Roster),
-    /// Those that answer have no newer roster.
+    /// The hosts that answer have no newer roster.
     None,
-    /// These machines call each other removed, so one of them lies.
+    /// The named machines call each other removed, so one of them lies.
     Dispute(Vec<String>),
 }
 

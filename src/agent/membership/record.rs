@@ -99,7 +99,7 @@ impl Arbiters {
         self.change(|record| Ok(record.clone())).await
     }
 
-    /// The same, unless the record still has the number `known`, which is then updated.
+    /// Reads the record through a majority, unless it still has the number `known`, which is then updated.
     pub(super) async fn read_if_changed(&self, known: &mut Option<u64>) -> anyhow::Result<()> {
         let number = self.ask(Value::peek).await?;
         if *known != Some(number) || number == 0 {

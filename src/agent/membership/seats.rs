@@ -45,7 +45,7 @@ pub fn is_settled(roster: &Roster) -> bool {
     is_settled_among(roster, &all)
 }
 
-/// The same if these machines live.
+/// Whether the roster has the arbiters that it should have, if the machines in `alive` live.
 pub(crate) fn is_settled_among(roster: &Roster, alive: &BTreeSet<String>) -> bool {
     let seats = || roster.members.values().filter_map(|member| member.seat);
     seats().all(|seat| seat.state == SeatState::Voting)

@@ -22,7 +22,7 @@ pub struct Health {
     pub disk: Option<Sickness>,
     /// The addresses of the hosts that are slow for it.
     pub slow_hosts: Vec<String>,
-    /// Its link to each address on a LAN that a VM wants, by that address's label.
+    /// The host's link to each address on a LAN that a VM wants, by that address's label.
     pub lan: BTreeMap<String, LanLink>,
     /// A root image that awaits its repair.
     pub damaged_image: Option<RootId>,
@@ -48,9 +48,9 @@ impl Health {
 /// How far the shutdown of a host has got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// Its VMs move or end.
+    /// The host's VMs move or end.
     Vms,
-    /// Its storage node leaves the chains that must go on without it.
+    /// The host's storage node leaves the chains that must go on without it.
     Storage,
 }
 
@@ -80,7 +80,7 @@ impl Stage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Leaving {
     pub stage: Stage,
-    /// Whether it takes the arbiters' majority with it.
+    /// Whether the host takes the arbiters' majority with it.
     pub ends_majority: bool,
 }
 

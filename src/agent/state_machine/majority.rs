@@ -51,7 +51,7 @@ pub(super) struct Census {
 enum Voter {
     Leaves,
     Stays,
-    /// It has no agent: it is a witness, or it is down.
+    /// The machine has no agent: it is a witness, or it is down.
     Unknown,
     Probed,
     Silent,

@@ -47,9 +47,9 @@ pub struct Sample {
 
 /// How a host shuts down.
 pub enum Departure {
-    /// It returns at once, or no arbiter of a roster ends with it.
+    /// The host returns at once, or no arbiter of a roster ends with it.
     Harmless,
-    /// It stays off. These machines have a vote among the arbiters.
+    /// The host stays off. These machines have a vote among the arbiters.
     PowerOff { voters: Vec<String> },
 }
 
@@ -82,11 +82,11 @@ pub struct Survey {
 
 /// The root image for a replica.
 pub enum Root {
-    /// Its path. `None`: the guest has none, or the replica must find it.
+    /// The root image's path. `None`: the guest has none, or the replica must find it.
     Ready(Option<PathBuf>),
-    /// It is being fetched.
+    /// The root image is being fetched.
     Coming,
-    /// It cannot be had, for this reason.
+    /// The root image cannot be had, for this reason.
     Missing(String),
 }
 
@@ -143,7 +143,7 @@ pub enum Effect {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Request {
     pub vm: String,
-    /// Its console port.
+    /// The replica's console port.
     pub control: String,
     pub demand: Demand,
 }

@@ -84,7 +84,7 @@ pub struct Agent {
     started_alone: BTreeMap<String, u32>,
     minority: Minority,
     shutdown: Option<Shutdown>,
-    /// Those of the current step.
+    /// The effects of the current step.
     effects: Vec<Effect>,
     bug: Bug,
 }
@@ -110,7 +110,7 @@ pub enum Bug {
 
 /// The agent's place in the cluster.
 enum Standing {
-    /// It has no record yet, because another agent may have its host's name.
+    /// The agent has no record yet, because another agent may have its host's name.
     Arriving {
         rival_since_ns: Option<u64>,
     },
@@ -130,7 +130,7 @@ impl Agent {
         Self::with_bug(record, Bug::None)
     }
 
-    /// The same, for a simulator.
+    /// An agent with an injected bug, for a simulator.
     pub fn with_bug(record: Host, bug: Bug) -> Self {
         Agent {
             record,

@@ -1,4 +1,4 @@
-//! The work that follows a look at the cluster: updates the host's record, writes the placements that this agent is
+//! The work that follows a poll of the cluster: updates the host's record, writes the placements that this agent is
 //! responsible for, and starts and ends the replicas of its host.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

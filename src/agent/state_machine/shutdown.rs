@@ -82,7 +82,7 @@ enum Sight<'a> {
 enum Step<'a> {
     Ask(&'a Replica, Demand),
     Wait,
-    /// It is gone from this host, or cannot move.
+    /// The VM is gone from this host, or cannot move.
     Done,
 }
 

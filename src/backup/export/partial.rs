@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
 const PREFIX: &str = "incomplete-backup-";
-/// It has a newline once it is locked, and then the name of the backup's snapshot.
+/// The lock file has a newline once it is locked, and then the name of the backup's snapshot.
 const LOCK: &str = "lock";
 const MAX_LOCK_BYTES: u64 = 256;
 
-/// It is removed when it is dropped.
+/// The directory is removed when it is dropped.
 pub(super) struct Partial {
     lock: File,
     directory: TempDir,

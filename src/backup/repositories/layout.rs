@@ -47,7 +47,7 @@ pub(super) enum Item<'a> {
 }
 
 impl Item<'_> {
-    /// Its directory and its name.
+    /// The item's directory and its name.
     pub fn place(self) -> (&'static str, String) {
         match self {
             Item::Files(volume) => ("volumes", volume.into()),
@@ -108,7 +108,7 @@ pub(super) struct Label {
     pub cluster: String,
     /// In seconds since 1970.
     pub time: u64,
-    /// The numbers of its volumes, which change when those are created anew. Release 0.7 records none.
+    /// The numbers of its volumes, which change when those are created anew. Backups of release 0.7 have none.
     pub volumes: Option<BTreeSet<u64>>,
     pub predecessors: Predecessors,
 }

@@ -37,19 +37,19 @@ pub struct Sources {
     pub arbiter: Option<ArbiterUri>,
     /// Only this repository, instead of the cluster and the repositories of its schedules.
     pub repository: Option<String>,
-    /// Its credentials. The file may also name it.
+    /// The repository's credentials. The file may also name it.
     pub env_file: Option<PathBuf>,
 }
 
 /// A complete snapshot, as it is listed.
 #[derive(Serialize)]
 pub struct Listed {
-    /// Its name.
+    /// The snapshot's name.
     pub name: String,
     /// Whose it is.
     #[serde(flatten)]
     pub owner: Owner,
-    /// Its moment, as in RFC 3339.
+    /// The snapshot's moment, as in RFC 3339.
     pub time: String,
     /// Why it was taken.
     pub kind: String,

@@ -21,7 +21,7 @@ pub(super) async fn cluster_id(sessions: &Arc<Sessions>) -> anyhow::Result<Optio
     Ok(table(sessions).read().await?.remove(ID))
 }
 
-/// The same, drawn at the first use. A cluster that was set up by hand has no other.
+/// This cluster's ID in its backups, drawn at the first use. A cluster that was set up by hand has no other.
 pub(super) async fn provide_cluster_id(sessions: &Arc<Sessions>) -> anyhow::Result<String> {
     let new = format!("{:08x}", getrandom::u32()?);
     table(sessions).change(|rows| _ = rows.entry(ID.into()).or_insert_with(|| new.clone())).await?;

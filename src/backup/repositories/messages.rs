@@ -50,7 +50,7 @@ pub(super) enum Cause {
     /// Another process has a lock, or has died with one.
     Locked,
     Damaged,
-    /// It has done its work, except for some files that it could not read or remove.
+    /// The command has done its work, except for some files that it could not read or remove.
     Incomplete,
     Other,
 }

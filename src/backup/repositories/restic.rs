@@ -48,10 +48,10 @@ const INHERITED: [&str; 10] = [
 /// How long a command may take. None waits long for a repository that does not open.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Timeout {
-    /// It is given up after a few retries of any request.
+    /// The command is given up after a few retries of any request.
     Short,
     Normal,
-    /// It reads or rewrites a large part of the repository.
+    /// The command reads or rewrites a large part of the repository.
     Long,
 }
 
@@ -143,7 +143,7 @@ impl<'a> Restic<'a> {
         }
     }
 
-    /// The same with a time limit.
+    /// Like `watch`, with a time limit.
     fn watch_within(&mut self, timeout: Timeout, is_ready: impl Fn() -> nix::Result<bool>) -> anyhow::Result<()> {
         let (start, limit) = (Instant::now(), if timeout == Timeout::Long { LONG_TIMEOUT } else { TIMEOUT });
         self.watch(timeout, || Ok(is_ready()? || start.elapsed() >= limit))?;
@@ -196,7 +196,7 @@ pub(super) fn run_with_input(
     Ok(BufReader::new(output))
 }
 
-/// The same without input.
+/// Runs a command without input that must succeed, and returns its output.
 pub(super) fn run(repository: &Repository, arguments: &[&str], timeout: Timeout) -> anyhow::Result<BufReader<File>> {
     run_with_input(repository, arguments, &[], timeout)
 }

@@ -29,7 +29,7 @@ pub(super) fn is_last_of_volume(all: &[Backup], label: &Label) -> bool {
     match (&label.volumes, &next.volumes) {
         (Some(before), Some(after)) => !before.is_subset(after),
         (None, None) => false,
-        // Release 0.7 does not record them, so they may differ.
+        // Backups of release 0.7 lack them, so they may differ.
         (None, Some(_)) | (Some(_), None) => true,
     }
 }

@@ -133,7 +133,7 @@ impl Worker {
         Ok((all.pop().map(|newest| newest.name).unwrap_or_default(), retention))
     }
 
-    /// The same with a repository.
+    /// Backs up to a repository. Returns the backup's name, and the result of the retention.
     async fn back_up(&self, repository: &Repository) -> anyhow::Result<(String, anyhow::Result<()>)> {
         let list = async || {
             let repository = repository.clone();

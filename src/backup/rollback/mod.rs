@@ -125,7 +125,7 @@ impl Rollback {
         Ok(Rollback { managed, snapshots, snapshot, settings, volumes, alternatives })
     }
 
-    /// The same for a VM outside of a project. It may have been removed.
+    /// The rollback of a VM outside of a project. It may have been removed.
     pub async fn of_vm(managed: Managed, vm: &str, name: Option<&str>) -> anyhow::Result<Self> {
         if let Some(project @ Owner::Project(_)) = managed.view()?.vms.get(vm).map(|state| Owner::of(vm, state)) {
             bail!("`{vm}` is in {project}, whose data go back together: {}", project.rollback_command(name));

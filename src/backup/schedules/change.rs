@@ -25,9 +25,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// What a setting means that is left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Omitted {
-    /// Its default, as in a file.
+    /// The setting gets its default, as in a file.
     Default,
-    /// Its present value, as on a command line.
+    /// The setting keeps its present value, as on a command line.
     Unchanged,
 }
 

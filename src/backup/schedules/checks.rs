@@ -1,4 +1,4 @@
-//! The last check of each repository. Schedules share it, and release 0.7 would drop it from their rows.
+//! The last check of each repository. Schedules share it, so it is not in their rows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

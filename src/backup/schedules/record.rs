@@ -108,7 +108,7 @@ pub struct Run {
     pub request: u64,
     /// Whether another agent has begun it.
     pub is_resumed: bool,
-    /// Whether it ends after the [`Trial`], because no snapshot is due.
+    /// Whether the run ends after the [`Trial`], because no snapshot is due.
     pub is_only_trial: bool,
 }
 
@@ -182,7 +182,7 @@ impl Row {
         self.schedule.zone.next(&self.schedule.timing, self.progress.due, time)
     }
 
-    /// Whether it needs a run, unless it has a live one.
+    /// Whether the schedule needs a run, unless it has a live one.
     pub fn is_due(&self, now: u64) -> bool {
         self.progress.run.is_some() || self.progress.trial == Some(Trial::Wanted) || self.needs_snapshot(now)
     }

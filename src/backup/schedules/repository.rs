@@ -14,7 +14,7 @@ const LOCATION: &str = "RESTIC_REPOSITORY";
 const MAX_FILE_BYTES: u64 = 16 << 10;
 /// The variables for any repository. None of them lets restic run another program.
 const COMMON: [&str; 5] = [PASSWORD, PASSWORD_FILE, "RESTIC_COMPRESSION", "RESTIC_PACK_SIZE", "RESTIC_CACERT"];
-/// Those that a file may have too. In the environment, they describe only this computer's network.
+/// The variables that a file may have too. In the environment, they describe only this computer's network.
 const OF_NETWORK: [&str; 4] = ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "SSL_CERT_FILE"];
 /// How the variables for each kind of repository begin.
 const PREFIXES: [(&str, &str); 6] = [
@@ -159,7 +159,7 @@ impl Repository {
         variables.filter(|(name, _)| is_supported(name)).chain([(LOCATION, self.location.as_str())])
     }
 
-    /// Its address for listings and messages.
+    /// The repository's address for listings and messages.
     pub fn shown(&self) -> String {
         shown(&self.location)
     }

@@ -64,7 +64,7 @@ pub struct VolumeReader {
 }
 
 impl VolumeReader {
-    /// Its size, in bytes.
+    /// The volume's size, in bytes.
     pub fn size(&self) -> u64 {
         self.snapshot.blocks * BLOCK_BYTES
     }
@@ -123,7 +123,7 @@ impl Snapshots {
         self.take_with(owner, kind, &settings, more_volumes).await
     }
 
-    /// The same with settings that were captured earlier.
+    /// Like `take`, with settings that were captured earlier.
     pub async fn take_with(
         &self,
         owner: &Owner,
@@ -222,7 +222,7 @@ impl Snapshots {
         Ok(VolumeReader { client, snapshot: found })
     }
 
-    /// The same, to read it once from its beginning.
+    /// Opens a snapshot's volume, to read it once from its beginning.
     pub async fn read(&self, snapshot: &Snapshot, volume: &str) -> anyhow::Result<Image> {
         let VolumeReader { client, snapshot } = self.open_volume(snapshot, volume).await?;
         Ok(Image::of_snapshot(client, snapshot))
@@ -244,7 +244,7 @@ impl Snapshots {
         deleted.with_context(|| format!("the snapshot `{name}` is not deleted yet"))
     }
 
-    /// The same, but one that a rollback reads stays.
+    /// Deletes a snapshot, unless a rollback reads it.
     #[cfg(feature = "full")]
     pub(crate) async fn delete_unless_pinned(&self, snapshot: &Snapshot) -> anyhow::Result<()> {
         let (table, now_ms) = (table(&self.sessions), record::now_ms());

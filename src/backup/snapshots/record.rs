@@ -54,7 +54,8 @@ impl Owner {
         name
     }
 
-    /// Its VMs, without those of `compose run`. Fails if the record of one that may be among them cannot be read.
+    /// The owner's VMs, without those of `compose run`. Fails if the record of one that may be among them cannot be
+    /// read.
     pub fn vms<'a>(&self, view: &'a View) -> anyhow::Result<Vec<(&'a String, &'a Vm)>> {
         match self {
             Owner::Project(project) => view.check_project(project)?,
@@ -63,7 +64,7 @@ impl Owner {
         Ok(view.vms.iter().filter(|(name, vm)| Owner::of(name, vm) == *self).collect())
     }
 
-    /// Whether it is known to have no VMs.
+    /// Whether the owner is known to have no VMs.
     pub fn is_down(&self, view: &View) -> bool {
         self.vms(view).is_ok_and(|vms| vms.is_empty())
     }
@@ -94,11 +95,11 @@ impl fmt::Display for Owner {
 pub enum Kind {
     /// A new image was about to boot. It expires.
     Update,
-    /// Its schedule decides.
+    /// The snapshot's schedule decides how long it stays.
     Scheduled,
-    /// It has the newer data that a rollback has replaced, and stays.
+    /// The snapshot has the newer data that a rollback has replaced, and stays.
     Rollback,
-    /// It lasts while its process copies it.
+    /// The snapshot lasts while the backup's process copies it.
     Backup,
     /// A later release has taken it.
     #[serde(other)]
@@ -125,7 +126,7 @@ pub enum Cause {
     Configuration,
     /// Other files of the host, which may be programs.
     Code,
-    /// A container's image, or something unknown: release 0.7 records no cause.
+    /// A container's image, or something unknown: snapshots of release 0.7 have no cause.
     #[default]
     #[serde(other)]
     Image,
@@ -135,13 +136,13 @@ pub enum Cause {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum State {
-    /// Its parts are being made.
+    /// The snapshot's parts are being made.
     Taking,
     /// All its parts exist.
     Complete,
-    /// It has the settings of VMs that `compose down` has removed, and no data.
+    /// The snapshot has the settings of VMs that `compose down` has removed, and no data.
     SettingsOnly,
-    /// Its parts are being deleted.
+    /// The snapshot's parts are being deleted.
     Deleting,
 }
 
@@ -164,9 +165,9 @@ impl Pin {
 /// A volume in a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedVolume {
-    /// Its number, which a rename keeps.
+    /// The volume's number, which a rename keeps.
     pub number: u64,
-    /// Its size at that moment, in bytes.
+    /// The volume's size at that moment, in bytes.
     pub size: u64,
 }
 
@@ -190,7 +191,7 @@ pub struct Snapshot {
     pub owner: Owner,
     /// Why it was taken.
     pub kind: Kind,
-    /// Its moment, in ms since 1970.
+    /// The snapshot's moment, in ms since 1970.
     pub time_ms: u64,
     /// By their names at that moment.
     pub volumes: BTreeMap<String, SavedVolume>,
@@ -202,7 +203,7 @@ pub struct Snapshot {
     pub state: State,
     /// Keeps the snapshot from expiring while it is read.
     pub pin: Option<Pin>,
-    /// Whether it precedes its owner's last update, so that a rollback goes there by default.
+    /// Whether the snapshot precedes its owner's last update, so that a rollback goes there by default.
     pub(crate) is_default: bool,
     /// Whether that update has neither succeeded nor been rolled back. With [`Kind::Rollback`]: whether the rollback is
     /// incomplete.
@@ -210,10 +211,10 @@ pub struct Snapshot {
     /// The services or the VM that a pending update has yet to start.
     #[serde(default)]
     pub unfinished: BTreeSet<String>,
-    /// That of the update which it precedes.
+    /// The cause of the update that the snapshot precedes.
     #[serde(default)]
     pub cause: Cause,
-    /// Whether it precedes only a later step of that update, or nothing so far.
+    /// Whether the snapshot precedes only a later step of that update, or nothing so far.
     #[serde(default)]
     pub(crate) is_intermediate: bool,
 }
@@ -245,7 +246,7 @@ impl Snapshot {
         })
     }
 
-    /// Its moment.
+    /// The snapshot's moment.
     pub fn time(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_millis(self.time_ms)
     }
@@ -264,7 +265,7 @@ impl Snapshot {
         })
     }
 
-    /// Its part on one of its volumes.
+    /// The snapshot's part on one of its volumes.
     pub fn find(&self, catalogue: &Catalogue, volume: &str) -> Option<VolumeSnapshot> {
         self.volumes.get(volume)?.record(catalogue)?.snapshots.0.get(&self.name).copied()
     }

@@ -37,7 +37,7 @@ pub struct Settings {
 pub struct SavedVm {
     /// Without pending changes and previous settings.
     pub spec: VmSpec,
-    /// Whether it had ended, and was not to boot again.
+    /// Whether the VM had ended, and was not to boot again.
     pub is_stopped: bool,
     /// What the Docker API shows of the VM's services.
     pub listing: Option<Row>,
@@ -68,7 +68,7 @@ async fn without_finished_jobs(vm: &Vm, spec: &VmSpec) -> Option<Guest> {
 }
 
 impl Settings {
-    /// Those that the owner's VMs have in this view.
+    /// The settings that the owner's VMs have in this view.
     pub(crate) async fn capture(sessions: &Arc<Sessions>, view: &View, owner: &Owner) -> anyhow::Result<Self> {
         let (mut listings, timeouts) = (listings::table(sessions).read().await?, stop_timeouts(sessions).read().await?);
         let mut settings = Settings::default();

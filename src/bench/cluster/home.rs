@@ -51,7 +51,7 @@ struct Rates {
 }
 
 impl Rates {
-    /// Their average over a minute or two, after the hosts had `settle` seconds to come to rest.
+    /// The rates' average over a minute or two, after the hosts had `settle` seconds to come to rest.
     fn of(bench: &Bench, cluster: &Cluster, what: &str, settle: u64) -> anyhow::Result<Self> {
         bench.say(format!("{NAME}: {what}"));
         bench.block_on(pause(Duration::from_secs(settle)));

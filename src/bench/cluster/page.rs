@@ -35,7 +35,7 @@ fn web(port: u16, database: &str) -> Vec<String> {
     [PYTHON, "-c", SCRIPT, "serve", &port.to_string(), database, &DATABASE_PORT.to_string()].map(String::from).into()
 }
 
-/// That of the database.
+/// The command of the database.
 fn database(directory: &str) -> anyhow::Result<Vec<String>> {
     Ok(vec!["/bin/sh".into(), "-ec".into(), Service::Postgres.script(directory, DATABASE_PORT)?])
 }

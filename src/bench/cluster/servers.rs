@@ -143,7 +143,7 @@ impl Server {
         Self::at(cluster, service, ("127.0.0.1", port), forward)
     }
 
-    /// The same, reached at the published port of its primary's host, which is returned too.
+    /// The protected server, reached at the published port of its primary's host, which is returned too.
     pub(crate) fn at_primary(
         cluster: &Cluster,
         service: Service,
@@ -165,7 +165,7 @@ impl Server {
         Ok(server)
     }
 
-    /// Whether it answers a request.
+    /// Whether the server answers a request.
     pub fn answers(&self, cluster: &Cluster) -> bool {
         match self.service {
             Service::Postgres => self.ask(cluster, "select 1").is_ok(),

@@ -23,7 +23,7 @@ impl Thread {
         Some((path, Thread { name, wakeups, cpu_ns }))
     }
 
-    /// Whether it runs a guest, on either back end.
+    /// Whether the thread runs a guest, on either back end.
     pub fn is_of_guest(&self) -> bool {
         matches!(&*self.name, "vcpu" | "lockstep-stub")
     }

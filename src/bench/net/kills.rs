@@ -79,7 +79,7 @@ async fn one(site: &Site, is_forwarded: bool) -> anyhow::Result<Vec<f64>> {
     pauses(&pair, server, kill).await.with_context(|| pair.said())
 }
 
-/// The same for a pair that runs, whose primary is ended by `fail`.
+/// The clients' pauses, in milliseconds, for a running pair whose primary is ended by `fail`.
 pub(super) async fn pauses(
     pair: &Pair,
     server: SocketAddr,

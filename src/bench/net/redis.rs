@@ -16,7 +16,7 @@ use crate::window::{Sample, Window};
 
 /// The options of `lockstep primary` for the guest. It writes no snapshot in its first hour.
 pub(crate) const REDIS: &str = "-- redis-server --protected-mode no --save 3600 1";
-/// It prints this when it accepts connections.
+/// The server prints this when it accepts connections.
 pub(crate) const READY: &str = "Ready to accept connections";
 
 const CLIENTS: usize = 50;

@@ -26,9 +26,9 @@ enum Place {
 
 /// A recording that was found.
 pub struct Found {
-    /// Its name.
+    /// The file's name.
     pub name: Name,
-    /// Its size.
+    /// The file's size.
     pub bytes: u64,
     place: Place,
 }
@@ -45,7 +45,7 @@ impl Found {
 
 /// A recording that this process can open.
 pub struct Recording {
-    /// Its path.
+    /// The recording's path.
     pub path: PathBuf,
     /// The copy of a recording from another host. It has no name, so the guest's secrets go with this process.
     _copy: Option<File>,

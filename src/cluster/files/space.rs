@@ -57,7 +57,7 @@ impl AgentSpace {
         self.needed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// These images never give way.
+    /// Names the images that never give way.
     pub fn keep_images(&self, ids: BTreeSet<RootId>) {
         *self.needed() = Some(ids);
     }
@@ -148,22 +148,22 @@ fn files_in(directory: &Path, kind: Kind, is_wanted: impl Fn(&str) -> bool) -> V
 /// Why the usage of a host is not known.
 #[derive(Debug, thiserror::Error)]
 pub enum Unknown {
-    /// It is down, or its agent is.
+    /// The host is down, or its agent is.
     #[error("it does not answer")]
     Unreachable,
-    /// Its agent does not know the request.
+    /// The host's agent does not know the request.
     #[error("its agent is of an older release")]
     OlderRelease,
-    /// It has no agent that could be asked.
+    /// The host has no agent that could be asked.
     #[error("it runs no agent")]
     NoAgent,
-    /// Its agent cannot count the files.
+    /// The host's agent cannot count the files.
     #[error("{0}")]
     Failed(String),
 }
 
 impl Unknown {
-    /// Its name, for programs.
+    /// The reason's name, for programs.
     pub fn as_str(&self) -> &'static str {
         match self {
             Unknown::Unreachable => "unreachable",

@@ -74,7 +74,7 @@ impl Holder {
         })
     }
 
-    /// Whether it has the port for a container. Without its proxies, the engine does that itself.
+    /// Whether the holder has the port for a container. Without its proxies, the engine does that itself.
     pub fn is_docker(&self) -> bool {
         ["docker-proxy", "dockerd"].contains(&self.name.as_str())
     }

@@ -51,7 +51,7 @@ impl Process {
         self.signal(Signal::SIGTERM);
     }
 
-    /// Whether it has a handler for a signal.
+    /// Whether the process has a handler for a signal.
     pub fn catches(&self, signal: Signal) -> bool {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
         let caught = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigCgt:")?.trim(), 16).ok());
@@ -66,7 +66,7 @@ impl Process {
         }
     }
 
-    /// Whether it runs on this host, in this PID namespace. It does not if the host has booted since.
+    /// Whether the process runs on this host, in this PID namespace. It does not if the host has booted since.
     pub fn runs_here(&self) -> bool {
         self.place == place() && started(self.pid) == Some(self.started)
     }

@@ -34,7 +34,7 @@ pub struct HostReport {
     /// Whether its arbiter's disk is an earlier image, and has not caught up.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_outdated_arbiter: bool,
-    /// Its failure in the trial of replay.
+    /// The host's failure in the trial of replay.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failed_trial: Option<FailedTrial>,
 }
@@ -43,7 +43,7 @@ pub struct HostReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FailedTrial {
-    /// Its name.
+    /// The back end's name.
     pub backend: String,
     /// What went wrong, in one line.
     pub reason: String,
@@ -73,7 +73,7 @@ impl std::fmt::Display for FailedTrial {
 pub struct Daemon {
     /// By how many seconds its clock differs from this computer's.
     pub clock_difference_s: u64,
-    /// Its report. It is empty if the daemon is of an earlier release.
+    /// The daemon's report. It is empty if the daemon is of an earlier release.
     pub report: HostReport,
 }
 
@@ -85,11 +85,11 @@ pub struct Disk {
     pub path: String,
     /// Why it cannot be relied on. `None`: it has just completed a write.
     pub fault: Option<DiskFault>,
-    /// Its size. `None`: it is unknown.
+    /// The disk's size. `None`: it is unknown.
     pub size_bytes: Option<u64>,
     /// What is left of it, as `df` shows it.
     pub available_bytes: Option<u64>,
-    /// Whether it is [full](DiskFault::Full) only because it has no inodes left.
+    /// Whether the disk is [full](DiskFault::Full) only because it has no inodes left.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lacks_inodes: bool,
 }
@@ -98,7 +98,7 @@ pub struct Disk {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "lowercase")]
 pub enum DiskFault {
-    /// It has no room.
+    /// The disk has no room.
     Full,
     /// A write does not complete.
     Hung {
@@ -131,7 +131,7 @@ pub enum Service {
 pub struct Failure {
     /// Which one.
     pub service: Service,
-    /// Its last error.
+    /// The failure's last error.
     pub error: String,
 }
 
@@ -165,7 +165,7 @@ struct ProbeState {
     running_since: Option<Instant>,
     /// When the last finished write began.
     last_began: Option<Instant>,
-    /// Its result. `None`: the directory does not exist.
+    /// The probe's result. `None`: the directory does not exist.
     last: Option<Disk>,
 }
 
@@ -175,7 +175,7 @@ impl DiskProbe {
         Self::start_with(directory, |directory| write_durably(&tempfile::tempfile_in(directory)?))
     }
 
-    /// The same for a probe that is repeated all the time. It mostly overwrites its last block, because a new file
+    /// Like `start`, for a probe that is repeated all the time. It mostly overwrites its last block, because a new file
     /// costs the disk several more.
     pub fn start_light(directory: &Path) -> io::Result<Self> {
         let mut last: Option<(File, Instant)> = None;

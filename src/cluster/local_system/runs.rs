@@ -24,7 +24,7 @@ const RECORD: &str = "run.json";
 pub struct Record {
     /// The VM's name.
     pub name: String,
-    /// Its console port.
+    /// The VM's console port.
     pub console: String,
     /// What it has booted.
     pub image: Option<String>,

@@ -55,9 +55,9 @@ pub fn is_installed(program: &Path) -> bool {
 /// What becomes of a child when this process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lifetime {
-    /// It gets SIGTERM.
+    /// The child gets SIGTERM.
     EndsWithParent,
-    /// It goes on, in a session of its own.
+    /// The child goes on, in a session of its own.
     OutlivesParent,
 }
 
@@ -67,7 +67,8 @@ pub struct Launch<'a> {
     pub arguments: &'a [String],
     /// Whether the child outlives its parent.
     pub lifetime: Lifetime,
-    /// Whether it gets the priority of the replicas' I/O threads, which would keep it from answering them otherwise.
+    /// Whether the child gets the priority of the replicas' I/O threads, which would keep it from answering them
+    /// otherwise.
     pub is_realtime: bool,
     /// Sets its standard streams and its own variables.
     pub prepare: &'a dyn Fn(&mut Command) -> io::Result<()>,

@@ -51,7 +51,7 @@ pub fn set_failure(failure: FailedTrial) {
     let _ = FAILURE.set(failure);
 }
 
-/// That failure.
+/// The failure of this process's back end, if one was noted.
 pub fn failure() -> Option<&'static FailedTrial> {
     FAILURE.get()
 }
@@ -97,12 +97,12 @@ struct StoredTrial {
 pub struct Trials(Option<PathBuf>);
 
 impl Trials {
-    /// Those of this user's commands.
+    /// The verdicts of this user's commands.
     pub fn of_user() -> Self {
         Trials(lockstep_image::cache::directory().map(|images| images.with_file_name("trials")))
     }
 
-    /// Those of the agent with this directory.
+    /// The verdicts of the agent with this directory.
     pub fn of_agent(data: &Path) -> Self {
         Trials(std::path::absolute(data.join("trials")).ok())
     }
@@ -122,7 +122,7 @@ impl Trials {
         verdict.is_some_and(|verdict| verdict.conditions == Conditions::here())
     }
 
-    /// Its failure under the present conditions.
+    /// A back end's failure under the present conditions.
     pub fn failure(&self, backend: Backend) -> Option<FailedTrial> {
         let path = self.archive(backend)?;
         let mut archive = tar::Archive::new(GzDecoder::new(File::open(&path).ok()?));

@@ -24,9 +24,9 @@ pub struct Replica {
     pub host: String,
     /// The process.
     pub process: Process,
-    /// Its role.
+    /// The replica's role.
     pub role: Role,
-    /// Its phase.
+    /// The replica's phase.
     pub state: Phase,
     /// The newest generation that it knows.
     pub generation: u64,
@@ -52,12 +52,13 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Its console port, at which no other VM is taken for it.
+    /// The replica's console port, at which no other VM is taken for it.
     pub fn port(&self) -> Port<'_> {
         Port::of(&self.vm, &self.control)
     }
 
-    /// Whether it can never run the VM again: another process has won a later generation, and does not share it.
+    /// Whether the replica can never run the VM again: another process has won a later generation, and does not share
+    /// it.
     pub fn is_beaten_by(&self, claim: &Claim) -> bool {
         let number = u64::from_str_radix(&self.process.number, 16);
         (1..claim.generation).contains(&self.generation) && number.is_ok_and(|number| !claim.names(number))
@@ -142,9 +143,9 @@ pub struct GuestEnd {
     pub boot: Option<u64>,
     /// How it ended, as text.
     pub text: String,
-    /// Whether it failed although nobody had asked it to end.
+    /// Whether the guest failed although nobody had asked it to end.
     pub crashed: bool,
-    /// Whether it ended with status 0 although nobody had asked it to end.
+    /// Whether the guest ended with status 0 although nobody had asked it to end.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub exited: bool,
 }

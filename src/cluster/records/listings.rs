@@ -32,12 +32,12 @@ pub struct Listing {
     pub ports: BTreeSet<String>,
     /// Whether the service or its image has a health check.
     pub has_health_check: bool,
-    /// Whether it mounts `docker.sock` itself.
+    /// Whether the service mounts `docker.sock` itself.
     pub has_socket: bool,
-    /// Whether that shows the services of other networks too. `None`: it does not, by default. Release 0.6 drops it.
+    /// Whether that shows the services of other networks too. `None`: it does not, by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub socket_shows_all: Option<bool>,
-    /// The services that a rollback starts before it, each with whether it must be healthy. Release 0.6 drops them.
+    /// The services that a rollback starts before it, each with whether it must be healthy.
     pub depends_on: Option<BTreeMap<String, bool>>,
 }
 
@@ -49,7 +49,7 @@ pub fn expect_proxy(labels: &BTreeMap<String, String>) -> bool {
 }
 
 impl Listing {
-    /// Its ports one by one, each with its protocol.
+    /// The service's ports one by one, each with its protocol.
     pub fn exposed_ports(&self) -> BTreeSet<(u16, String)> {
         let ranges = self.ports.iter().filter_map(|text| {
             let (range, protocol) = text.split_once('/').unwrap_or((text, "tcp"));

@@ -30,7 +30,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Their node at the arbiters.
+    /// The settings' node at the arbiters.
     pub fn path(sessions: &Sessions) -> String {
         format!("{}/notifications", sessions.root())
     }
@@ -83,7 +83,7 @@ pub struct Retry {
 pub enum Format {
     /// Text, with ntfy's headers.
     Ntfy,
-    /// That of Slack's incoming webhooks.
+    /// The format of Slack's incoming webhooks.
     Slack,
     /// lockstep's own.
     #[default]

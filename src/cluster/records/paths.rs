@@ -9,7 +9,7 @@ pub struct Paths {
 }
 
 impl Paths {
-    /// Those below `root`, which is empty or an absolute path without a `/` at its end.
+    /// The paths below `root`, which is empty or an absolute path without a `/` at its end.
     pub fn below(root: &str) -> Self {
         Paths { root: root.into() }
     }

@@ -47,7 +47,7 @@ pub struct Placement {
     /// How many guests in a row have crashed, or were lost and booted again. If it is not 0, the one that has `ended`
     /// is among them.
     pub crashes: u32,
-    /// The same for guests that have ended with status 0, although nobody had asked them to.
+    /// Like `crashes`, for guests that have ended with status 0, although nobody had asked them to.
     pub exits: u32,
     /// How many times the agents have booted the VM again since an operator last did, or changed its guest.
     pub restarts: u32,

@@ -86,7 +86,7 @@ where
         }
     }
 
-    /// The same from any server. It costs no flush, and may miss the newest change.
+    /// The rows as any server has them. It costs no flush, and may miss the newest change.
     pub async fn peek(&self) -> anyhow::Result<BTreeMap<K, V>> {
         self.get(&self.sessions.any(None).await.1).await?
     }

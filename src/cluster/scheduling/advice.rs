@@ -66,7 +66,7 @@ pub fn advice(view: &View, name: &str) -> Option<String> {
     advice_with(view, &Times::default(), name)
 }
 
-/// The same, if `times` knows what the guests need.
+/// The message about a VM, if `times` knows what the guests need.
 pub fn advice_with(view: &View, times: &Times, name: &str) -> Option<String> {
     let vm = view.vms.get(name)?;
     if vm.register.is_none() && vm.runner().is_some_and(|runner| runner.generation > 0) {

@@ -54,7 +54,7 @@ pub fn check(agent: &Host, needed: &[Feature]) -> Result<(), Lack> {
     ASSUMED.clone().and(announced).check(needed, "agent", &agent.name)
 }
 
-/// The same for all agents that run.
+/// Fails unless all agents that run are of a supported release, and have all `needed` features.
 pub fn check_all(view: &View, needed: &[Feature]) -> Result<(), Lack> {
     view.hosts.values().filter_map(|host| host.record.as_ref()).try_for_each(|agent| check(agent, needed))
 }

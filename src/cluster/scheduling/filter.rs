@@ -40,7 +40,7 @@ pub enum PlacementError {
         /// The VM's memory, MiB.
         wanted_mib: u64,
     },
-    /// Its processor has another type.
+    /// The host's processor has another type.
     #[error("its CPU kind ({there}) differs from the VM's ({here})")]
     Cpu {
         /// The type of this host's processor.
@@ -48,7 +48,7 @@ pub enum PlacementError {
         /// The type that the VM runs on.
         here: String,
     },
-    /// Its processor lacks instructions that the VM's specification asks for.
+    /// The host's processor lacks instructions that the VM's specification asks for.
     #[error("it does not offer {needed} (--cpu)")]
     InstructionSets {
         /// What the VM needs.
@@ -65,7 +65,7 @@ pub enum PlacementError {
     Label {
         /// The label.
         key: String,
-        /// Its value.
+        /// The label's value.
         value: String,
     },
     /// The VM has a network card, and the host's agent has no bridge.
@@ -101,9 +101,9 @@ impl fmt::Display for PlacementErrors {
 /// A VM that needs a host.
 #[derive(Clone, Copy, Debug)]
 pub struct Wanted<'a> {
-    /// Its name.
+    /// The VM's name.
     pub vm: &'a str,
-    /// Its specification.
+    /// The VM's specification.
     pub spec: &'a VmSpec,
     /// The host of its other replica, if that is decided.
     pub other: Option<&'a str>,

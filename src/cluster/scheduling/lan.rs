@@ -16,14 +16,14 @@ use crate::state::{View, Vm};
 pub enum LanLink {
     /// The host is in the subnet with this address and prefix length.
     Subnet(Ipv4Addr, u8),
-    /// It has a link, but no address there.
+    /// The host has a link, but no address there.
     Unnumbered,
-    /// It has none, for this reason.
+    /// The host has none, for this reason.
     Missing(String),
 }
 
 impl LanLink {
-    /// That of a host that has found this.
+    /// The link of a host that has found this.
     pub fn new(found: anyhow::Result<Interface>) -> Self {
         match found.map(|interface| interface.subnet()) {
             Ok(Some((address, prefix))) => LanLink::Subnet(address, prefix),
@@ -46,7 +46,7 @@ impl LanLink {
         }
     }
 
-    /// A value of a later release counts as a link, as it does for release 0.6.
+    /// A value of a later release counts as a link.
     fn decode(value: &str) -> Self {
         if let Some(why) = value.strip_prefix("no: ") {
             return LanLink::Missing(why.into());

@@ -6,6 +6,7 @@
 //! | `slow_hosts` | the label of the hosts that are slow for a host |
 //! | `lan` | the labels of the hosts that can give a VM its address |
 //! | `processors` | which processors can share a VM |
+//! | `features` | the features that agents have and specifications need |
 //! | [`times`] | how long each state has lasted |
 //! | [`filter`] | which hosts are suitable for a VM, and which is the best |
 //! | `room` | keeps memory for the VMs that are to run again, at the cost of standbys |

@@ -89,7 +89,7 @@ pub fn decide(view: &View, me: &str, times: &Times) -> Vec<Act> {
     decide_with(view, me, times, true)
 }
 
-/// The same. Only a simulator's injected bug does without `keeps_room`.
+/// Like `decide`. Only a simulator's injected bug does without `keeps_room`.
 pub fn decide_with(view: &View, me: &str, times: &Times, keeps_room: bool) -> Vec<Act> {
     let room_in = |view: &View| if keeps_room { Room::of(view, times) } else { Room::default() };
     // A copy, so that the choice for each VM takes the new placements of earlier ones into account.

@@ -25,12 +25,12 @@ impl Sickness {
         }
     }
 
-    /// Its label, which other releases read.
+    /// The sickness's label, which other releases read.
     pub fn label(self) -> (String, String) {
         (LABEL.into(), self.as_str().into())
     }
 
-    /// That of a host's disk. One that only a later release knows counts as failing.
+    /// The sickness of a host's disk. One that only a later release knows counts as failing.
     pub fn of(host: &Host) -> Option<Self> {
         let value = host.labels.get(LABEL)?;
         Some([Sickness::Full, Sickness::Hung].into_iter().find(|it| it.as_str() == value).unwrap_or(Sickness::Failing))

@@ -7,7 +7,7 @@ use lockstep_store::chain::slowness::Culprit;
 
 use crate::records::Host;
 
-/// Its value has their addresses, separated by `+`. They include the host's own one if it is the slow one.
+/// The label's value has their addresses, separated by `+`. They include the host's own one if it is the slow one.
 const LABEL: &str = "slow-hosts";
 
 /// The hosts that the storage nodes find slow for the one with the addresses `own`. A slow disk delays no replica.

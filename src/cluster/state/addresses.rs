@@ -23,7 +23,7 @@ async fn of(vm: &Vm, timeout: Duration) -> Option<Ipv4Addr> {
     }
 }
 
-/// Those that are known, by VM.
+/// The VMs' addresses on the LAN, as far as they are known.
 pub async fn ask(view: &View, timeout: Duration) -> BTreeMap<String, Ipv4Addr> {
     let questions = view.vms.iter().map(async |(name, vm)| Some((name.clone(), of(vm, timeout).await?)));
     futures_util::future::join_all(Vec::from_iter(questions)).await.into_iter().flatten().collect()

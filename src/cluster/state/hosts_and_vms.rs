@@ -50,7 +50,7 @@ pub struct HostView {
     pub protects: Vec<String>,
     /// Memory of the guests on it, in MiB, as far as known.
     pub guests_mib: u64,
-    /// Its processor type.
+    /// The host's processor type.
     pub cpu: Option<String>,
 }
 
@@ -72,7 +72,7 @@ pub struct Vm {
     pub spec: Option<Versioned<VmSpec>>,
     /// The hosts of its replicas, as the agents have agreed.
     pub placement: Option<Versioned<Placement>>,
-    /// Its replicas. The one that runs the VM is first.
+    /// The VM's replicas. The one that runs the VM is first.
     pub replicas: Vec<Replica>,
 }
 
@@ -82,13 +82,13 @@ pub struct Vm {
 pub enum Condition {
     /// No host runs it.
     Down,
-    /// Its replicas wait: for a standby before the first start, or for the arbiter.
+    /// The VM's replicas wait: for a standby before the first start, or for the arbiter.
     Waiting,
-    /// It runs, and would be lost with its host.
+    /// The VM runs, and would be lost with its host.
     Unprotected,
-    /// It runs, and its state is being sent to a standby.
+    /// The VM runs, and its state is being sent to a standby.
     Joining,
-    /// It runs, and would survive the loss of its host.
+    /// The VM runs, and would survive the loss of its host.
     Protected,
 }
 
@@ -110,7 +110,7 @@ impl Vm {
         self.spec.as_ref().map_or(Program::none(), |spec| spec.is.program())
     }
 
-    /// The same from the next boot on.
+    /// The program of the VM's guest from the next boot on.
     pub fn next_program(&self) -> &Program {
         self.spec.as_ref().map_or(Program::none(), |spec| spec.is.next_program())
     }
@@ -120,7 +120,7 @@ impl Vm {
         self.placement.as_ref().is_some_and(|placement| placement.is.ended.is_some())
     }
 
-    /// The same, and they are not to boot it again.
+    /// Whether the agents have recorded the end of the VM's guest, and are not to boot it again.
     pub fn stays_down(&self) -> bool {
         let both = self.spec.as_ref().zip(self.placement.as_ref());
         self.has_ended() && both.is_some_and(|(spec, placement)| !placement.is.is_to_restart(&spec.is))
@@ -137,7 +137,7 @@ impl Vm {
         })
     }
 
-    /// Whether it was lost with all its replicas, and has neither a log nor a restart policy to bring it back.
+    /// Whether the VM was lost with all its replicas, and has neither a log nor a restart policy to bring it back.
     pub fn is_lost_for_good(&self) -> bool {
         let Some((spec, placement)) = self.spec.as_ref().zip(self.placement.as_ref()) else { return false };
         let is_lost = placement.is.lost == Some(self.generation()) && placement.is.boot != placement.is.lost;
@@ -179,13 +179,13 @@ impl Vm {
         self.runner()?.volume.as_ref().filter(|volume| volume.is_degraded())
     }
 
-    /// Whether it has its standby, but its disk lacks copies. The agents have nothing to do then, so this is no
+    /// Whether the VM has its standby, but its disk lacks copies. The agents have nothing to do then, so this is no
     /// [`Condition`]. People are told instead of "protected".
     pub(crate) fn is_degraded(&self) -> bool {
         self.condition() == Condition::Protected && self.degraded_volume().is_some()
     }
 
-    /// Its state, for people.
+    /// The VM's state, for people.
     pub fn state(&self) -> String {
         if self.is_degraded() { "degraded".into() } else { self.condition().to_string() }
     }
@@ -226,12 +226,12 @@ impl View {
         self.unreadable_specs.keys().chain(chosen).try_for_each(|name| self.check_spec(name))
     }
 
-    /// The same for the VMs that may belong to a Compose project.
+    /// Like `check_specs`, for the VMs that may belong to a Compose project.
     pub fn check_project(&self, project: &str) -> anyhow::Result<()> {
         self.check_specs(|_, vm| vm.next_program().service.as_ref().is_some_and(|service| service.project == project))
     }
 
-    /// The same for one VM.
+    /// Like `check_specs`, for one VM.
     pub fn check_spec(&self, name: &str) -> anyhow::Result<()> {
         if let Some(Versioned { is: why, .. }) = self.unreadable_specs.get(name) {
             bail!(

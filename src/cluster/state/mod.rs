@@ -10,6 +10,7 @@
 //! | [`watcher`] | keeps the view up to date |
 //! | [`writer`] | writes what agents and operators decide |
 //! | [`replica_status`] | asks the replicas for what their records lack |
+//! | `safe_mode` | tells users why a VM runs in safe mode |
 //! | `addresses` | the VMs' own addresses, also those from DHCP |
 //! | `log_copies` | asks the storage nodes which copies of the machine logs they have |
 //! | [`consoles`] | finds a VM's console ports by its name, also after it has moved |

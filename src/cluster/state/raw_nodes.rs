@@ -27,7 +27,7 @@ impl Node {
         Node { data, version, spec: OnceLock::new() }
     }
 
-    /// Its content as a specification. That is decoded once, however many views are built from the tree.
+    /// The node's content as a specification. That is decoded once, however many views are built from the tree.
     pub(super) fn spec(&self) -> &Result<VmSpec, String> {
         self.spec.get_or_init(|| Box::new(VmSpec::from_bytes(&self.data).map_err(|error| error.to_string())))
     }

@@ -66,7 +66,7 @@ pub async fn read_current(arbiter: &ArbiterUri) -> anyhow::Result<View> {
     read_current_over(&sessions).await
 }
 
-/// The same, over existing sessions.
+/// Like `read_current`, over existing sessions.
 pub async fn read_current_over(sessions: &Sessions) -> anyhow::Result<View> {
     let view = through_any(sessions, |session| async move {
         match timeout(PATIENCE, View::renew(sessions, &session)).await {

@@ -28,24 +28,24 @@ pub type Disk = BTreeMap<u64, (Contents, u64)>;
 /// What a recovery does with a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VolumeOutcome {
-    /// It continues from the host's copy.
+    /// The volume continues from the host's copy.
     Served,
-    /// It is not served, because the host's copy had left the chain, or was still being made.
+    /// The volume is not served, because the host's copy had left the chain, or was still being made.
     Incomplete,
-    /// It is not served, because the host has none of it.
+    /// The volume is not served, because the host has none of it.
     Absent,
 }
 
 /// What a recovery does with a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VmOutcome {
-    /// It boots anew.
+    /// The VM boots anew.
     Boots,
-    /// It had ended, and stays so.
+    /// The VM had ended, and stays so.
     Ended,
-    /// It stays down, because this volume is not served.
+    /// The VM stays down, because this volume is not served.
     Lacks(String),
-    /// It stays down, because the agents do not know its guest.
+    /// The VM stays down, because the agents do not know its guest.
     BootedByHand,
 }
 

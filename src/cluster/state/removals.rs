@@ -11,9 +11,9 @@ use crate::records::placement::Placement;
 /// The first records of a VM whose name may have been used before.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FirstRecords {
-    /// Its register. Agents of every release boot the guest in the generation after this one.
+    /// The VM's register. Agents of every release boot the guest in the generation after this one.
     pub register: Claim,
-    /// Its placement. Without one, agents boot only a VM that has no register.
+    /// The VM's placement. Without one, agents boot only a VM that has no register.
     pub placement: Placement,
 }
 

@@ -11,7 +11,7 @@ use super::replica_status::REPLICA_TIMEOUT;
 /// The VMs that this process has warned of. One command may wait for a VM several times.
 static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
-/// The cause and the remedy. A replica of release 0.4 names no cause.
+/// The cause and the remedy. `cause` is `None` if the replica names none.
 pub fn explain(vm: &str, cause: Option<&SafeModeCause>) -> (String, String) {
     match cause {
         Some(SafeModeCause { has_diverged: true, suspect }) => (

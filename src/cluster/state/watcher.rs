@@ -28,7 +28,7 @@ use crate::records::paths::{Paths, is_spec_or_placement};
 /// How often everything is read again, even if the watches report no change.
 const READ_EVERY: Duration = Duration::from_secs(10);
 
-/// The same for a server without persistent watches.
+/// How often everything is read again from a server without persistent watches.
 const READ_EVERY_WITHOUT: Duration = Duration::from_secs(1);
 
 /// The longest time for which changes are gathered, however many VMs there are.
@@ -99,13 +99,15 @@ impl Following {
         Self::with(sessions, Policy::EVERYTHING)
     }
 
-    /// The same for a replica that must find its neighbours. Specifications and placements are current, and so is which
-    /// replicas and agents there are, at which addresses. Their states and the registers are not.
+    /// Starts to follow the cluster for a replica that must find its neighbours. Specifications and placements are
+    /// current, and so
+    /// is which replicas and agents there are, at which addresses. Their states and the registers are not.
     pub fn members(sessions: Arc<Sessions>) -> Self {
         Self::with(sessions, Policy::MEMBERS)
     }
 
-    /// The same for a daemon beside an arbiter, which can afford to notice seconds late that this hangs.
+    /// Starts to follow the cluster for a daemon beside an arbiter, which can afford to notice seconds late that this
+    /// hangs.
     pub fn relaxed(sessions: Arc<Sessions>) -> Self {
         Self::with(sessions, Policy { pace: Pace::Relaxed, ..Policy::EVERYTHING })
     }

@@ -201,8 +201,8 @@ impl Writer {
         self.write_nodes(vm, self.spec_nodes(vm, spec, placement)).await
     }
 
-    /// The same for a VM that may be new to `view`, and with the record of the networks. A new VM begins above the
-    /// generations of all removed ones that had its name.
+    /// Like `specify`, for a VM that may be new to `view`, and with the record of the networks. A new VM begins above
+    /// the generations of all removed ones that had its name.
     pub async fn specify_with(
         &self,
         view: &View,

@@ -41,15 +41,15 @@ pub struct Run {
 /// A service, as one VM sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Container {
-    /// It changes with the listing, as Docker creates a new container for new labels.
+    /// The ID changes with the listing, as Docker creates a new container for new labels.
     pub id: String,
-    /// It has only the networks that the VM may see.
+    /// The listing has only the networks that the VM may see.
     pub listing: Listing,
     pub created: u64,
     /// `None`: it waits for a lease.
     pub address: Option<Ipv4Addr>,
     pub hostname: Option<String>,
-    /// Whether it is in that very VM.
+    /// Whether the container is in that very VM.
     pub is_own: bool,
     /// The published ports of its VM.
     pub published: Vec<Ports>,

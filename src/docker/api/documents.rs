@@ -21,7 +21,7 @@ fn time(ns: Option<u64>) -> String {
     time.map_or("0001-01-01T00:00:00Z".into(), |time| time.to_rfc3339_opts(SecondsFormat::AutoSi, true))
 }
 
-/// It stands for the image's name, not for its contents.
+/// An image's ID, which stands for its name, not for its contents.
 fn image_id(name: &str) -> String {
     format!("sha256:{}", id_of(name))
 }
@@ -63,7 +63,7 @@ impl State {
 }
 
 impl Container {
-    /// Its labels, with those that Docker Compose adds. A container of Docker has those already.
+    /// The container's labels, with those that Docker Compose adds. A container of Docker has those already.
     pub fn labels(&self) -> BTreeMap<String, String> {
         let (project, service) = (self.listing.project.as_str(), self.listing.service.as_str());
         let added = [("project", project), ("service", service), ("container-number", "1"), ("oneoff", "False")];
@@ -92,7 +92,7 @@ impl Container {
         self.listing.networks.iter().map(|name| (name, endpoint(name))).collect()
     }
 
-    /// Its entry in `/containers/json`.
+    /// The container's entry in `/containers/json`.
     pub fn summary(&self) -> Value {
         let status = match (self.state, self.state.health()) {
             (State::Running(Some(Health::Starting)), _) => "Up (health: starting)".into(),

@@ -21,7 +21,7 @@ use crate::links::tables::{self, Report};
 
 /// Time between two polls. No record has the services' health, so their replicas are asked.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The same before the first list, for which a client waits.
+/// The time between two polls before the first list, for which a client waits.
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A silent VM keeps its last state for this long, so that a proxy keeps its routes during a failover.
 const FAILOVER_GRACE: Duration = Duration::from_secs(10);
@@ -47,7 +47,7 @@ struct Visible<'a> {
     name: &'a String,
     vm: &'a Vm,
     address: Ipv4Addr,
-    /// Whether it shares a network with a service that has the socket.
+    /// Whether the VM shares a network with a service that has the socket.
     is_neighbour: bool,
     row: Row,
 }

@@ -78,7 +78,7 @@ impl Engine {
         self.containers_with(&[], false)
     }
 
-    /// The same for one project.
+    /// The containers of one project, also those that do not run.
     pub fn containers_of(&self, project: &str) -> anyhow::Result<Vec<Container>> {
         self.containers_with(&[&format!("--filter=label={PROJECT_LABEL}={project}")], false)
     }

@@ -40,12 +40,12 @@ impl Container {
         self.config.labels.get(PROJECT_LABEL).map(String::as_str)
     }
 
-    /// Its service, or the one of which it is a container of `docker compose run`.
+    /// The container's service, or the one of which it is a container of `docker compose run`.
     pub fn compose_service(&self) -> Option<&str> {
         self.config.labels.get(SERVICE_LABEL).map(String::as_str)
     }
 
-    /// Whether it is in this network, or will be at its next start.
+    /// Whether the container is in this network, or will be at its next start.
     pub fn is_in(&self, network: &str) -> bool {
         self.network_settings.networks.contains_key(network)
     }
@@ -64,7 +64,7 @@ impl Container {
         all
     }
 
-    /// Its service in this project. A container of `docker compose run` has none.
+    /// The container's service in this project. A container of `docker compose run` has none.
     pub fn service_in(&self, project: &str) -> Option<&str> {
         let is_one_off = self.config.labels.get(ONE_OFF_LABEL).is_some_and(|it| it.eq_ignore_ascii_case("true"));
         self.compose_service().filter(|_| self.project() == Some(project) && !is_one_off)
@@ -143,7 +143,7 @@ pub struct Network {
     pub driver: String,
     #[serde(default, deserialize_with = "or_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Those that run in it.
+    /// The containers that run in the network.
     #[serde(default, deserialize_with = "or_empty")]
     pub containers: BTreeMap<String, IgnoredAny>,
 }
@@ -252,6 +252,6 @@ pub struct Image {
     /// In RFC 3339.
     #[serde(default)]
     pub created: String,
-    /// Its bytes, unpacked.
+    /// The image's bytes, unpacked.
     pub size: u64,
 }

@@ -37,7 +37,7 @@ impl Info {
         self.has_option("name=rootless")
     }
 
-    /// Whether it runs with `userns-remap`.
+    /// Whether the engine runs with `userns-remap`.
     pub fn remaps_users(&self) -> bool {
         self.has_option("name=userns")
     }

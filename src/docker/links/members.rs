@@ -52,7 +52,7 @@ fn listed(container: &engine::Container, places: BTreeMap<String, Place>) -> Con
     Container { id: container.id.clone(), listing, created, started_ns, health, places }
 }
 
-/// Those that were listed `before` keep their addresses, by their IDs. Other addresses follow from the names, so a
+/// Containers that were listed `before` keep their addresses, by their IDs. Other addresses follow from the names, so a
 /// container that is created anew usually has the same.
 pub fn of(inventory: &Inventory, networks: &BTreeSet<&String>, block: Block, before: &[Container]) -> Members {
     let all = inventory.containers.values().filter(|container| container.label(STAND_IN_LABEL).is_none());

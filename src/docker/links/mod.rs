@@ -32,7 +32,7 @@ pub const ENGINE_SOCKET: &str = "/run/docker.sock";
 pub const STAND_IN_LABEL: &str = "lockstep.stand-in";
 /// The label with which Docker Compose names a container's project.
 pub const PROJECT_LABEL: &str = "com.docker.compose.project";
-/// The same for its service.
+/// The label with which Docker Compose names a container's service.
 #[cfg(feature = "full")]
 pub const SERVICE_LABEL: &str = "com.docker.compose.service";
 

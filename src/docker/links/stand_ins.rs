@@ -159,7 +159,7 @@ impl StandIns {
         format!("{IMAGE}:{}", self.owner)
     }
 
-    /// Those that Docker has, each after its name in the records.
+    /// The stand-ins that Docker has, each after its name in the records.
     pub(crate) fn present<'a>(&self, inventory: &'a Inventory) -> impl Iterator<Item = (&'a str, &'a Container)> {
         let own = inventory.containers.values().filter(|it| it.label(OWNER_LABEL) == Some(&self.owner));
         own.filter_map(|container| Some((container.label(STAND_IN_LABEL)?, container)))

@@ -51,7 +51,7 @@ pub struct Place {
 pub struct Container {
     /// Docker's ID of the container.
     pub id: String,
-    /// It has no project, because its labels are complete.
+    /// The listing has no project, because its labels are complete.
     pub listing: Listing,
     /// In seconds since 1970.
     pub created: u64,
@@ -92,7 +92,7 @@ pub struct Report {
     pub agent: String,
     /// Why it cannot talk to the engine.
     pub engine_fault: Option<String>,
-    /// Those that it has looked at.
+    /// The networks that the agent has examined, each with its fault.
     pub networks: BTreeMap<String, Option<Fault>>,
     /// By name, the networks in which each stand-in carries packets now.
     pub stand_ins: BTreeMap<String, BTreeSet<String>>,
@@ -127,7 +127,7 @@ impl Report {
         self.networks.get(network).map_or(Err(Fault::NotBegun), |fault| fault.clone().map_or(Ok(()), Err))
     }
 
-    /// Its containers, each as a member of each of its networks. Those of a lost `host` count last for a name.
+    /// The report's containers, each as a member of each of its networks. Those of a lost `host` count last for a name.
     pub fn members(&self, view: &View, host: &str) -> impl Iterator<Item = Member> {
         let agent = Vec::from_iter(view.agent(host).and_then(|agent| agent.control.clone()));
         let places = self.containers.iter().flat_map(|it| it.places.iter().map(move |place| (&it.listing.name, place)));

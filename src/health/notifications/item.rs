@@ -34,7 +34,7 @@ pub enum Event {
 /// One piece of news.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Item {
-    /// The same for all items about one fault.
+    /// A key that is the same for all items about one fault.
     pub key: String,
     pub event: Event,
     pub severity: Severity,
@@ -144,7 +144,8 @@ impl Item {
         Item { event: Event::Resolved, severity: Severity::Notice, at_ms, text, ..self.clone() }
     }
 
-    /// The same if it is sent again. It does not depend on the wording, which another release may change.
+    /// An ID that stays the same if the item is sent again. It does not depend on the wording, which another release
+    /// may change.
     pub fn id(&self) -> String {
         hash(&format!("{} {:?} {}", self.key, self.event, self.at_ms))
     }

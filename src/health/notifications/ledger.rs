@@ -76,7 +76,7 @@ struct Tracked {
 enum State {
     #[default]
     Inactive,
-    /// It was seen once. Most such findings are steps of a boot, a move or a repair.
+    /// The finding was seen once. Most such findings are steps of a boot, a move or a repair.
     Pending,
     Reported(Item),
 }

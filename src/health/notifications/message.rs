@@ -40,7 +40,7 @@ impl Message<'_> {
         self.items.iter().map(|item| item.severity).max().unwrap_or(Severity::Notice)
     }
 
-    /// It has no names, so it is safe in any header.
+    /// The title has no names, so it is safe in any header.
     pub fn title(&self) -> String {
         let mut counts = BTreeMap::<Event, usize>::new();
         self.items.iter().for_each(|item| *counts.entry(item.event).or_default() += 1);

@@ -53,9 +53,9 @@ pub fn finish() {
 /// What a daemon reports about itself.
 #[derive(Debug)]
 pub struct Report {
-    /// Whether it does what it is there for; otherwise why not.
+    /// Whether the process does what it is there for; otherwise why not.
     pub ready: Result<(), String>,
-    /// Its metrics.
+    /// The process's metrics.
     pub metrics: Metrics,
 }
 

@@ -75,7 +75,7 @@ pub enum Source {
     Cluster {
         /// Sessions to the ensemble.
         sessions: Arc<Sessions>,
-        /// Its records.
+        /// The cluster's records.
         following: Arc<Following>,
     },
     /// No records, for this reason.

@@ -52,7 +52,7 @@ impl Listing {
         Self::with(view, vm, false).await
     }
 
-    /// The same. If it `needs_newest`, the console gives what is not stored yet.
+    /// Asks all agents for their segments of a VM. If it `needs_newest`, the console gives what is not stored yet.
     async fn with(view: &View, vm: &str, needs_newest: bool) -> Self {
         let mut asked = JoinSet::new();
         for (host, record) in view.hosts.iter().filter_map(|(name, host)| Some((name.clone(), host.record.as_ref()?))) {

@@ -206,7 +206,8 @@ pub async fn show(managed: &Managed, name: &str, showing: &Showing) -> anyhow::R
     show_until(managed, name, showing, async || false).await
 }
 
-/// The same. It follows the output only until the program in question `has_ended`, although the guest goes on.
+/// Prints what the agents have stored of a VM's output. It follows the output only until the program in question
+/// `has_ended`, although the guest goes on.
 pub async fn show_until(
     managed: &Managed,
     name: &str,

@@ -33,7 +33,7 @@ pub struct Local(PathBuf);
 /// Keeps a VM in its networks until its process ends.
 #[derive(Debug)]
 pub struct Joined {
-    /// Its address and its networks.
+    /// The VM's address and its networks.
     pub membership: Membership,
     vm: String,
     local: Local,
@@ -51,7 +51,7 @@ impl AsRawFd for Changes {
 }
 
 impl Local {
-    /// Those in `$XDG_DATA_HOME/lockstep/networks`, or `~/.local/share/lockstep/networks`.
+    /// The networks in `$XDG_DATA_HOME/lockstep/networks`, or `~/.local/share/lockstep/networks`.
     pub fn open() -> anyhow::Result<Self> {
         let local = Local(data_directory("networks")?);
         for directory in [local.networks(), local.vms()] {

@@ -49,9 +49,9 @@ impl Document for Record {
 /// A network, as it is listed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Network {
-    /// Its name.
+    /// The network's name.
     pub name: String,
-    /// Its VMs.
+    /// The network's VMs.
     pub members: Vec<ListedMember>,
     /// The hosts on which it is linked to Docker's.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -74,22 +74,22 @@ pub struct ListedLink {
 pub struct ListedContainer {
     /// The container's name.
     pub name: String,
-    /// Its project in Docker Compose.
+    /// The container's project in Docker Compose.
     pub project: Option<String>,
     /// Where the VMs see it.
     pub address: Ipv4Addr,
-    /// Its further names in the network.
+    /// The container's further names in the network.
     pub aliases: BTreeSet<String>,
 }
 
 /// A VM in a [`Network`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ListedMember {
-    /// Its name.
+    /// The VM's name.
     pub vm: String,
-    /// Its address.
+    /// The VM's address.
     pub address: Ipv4Addr,
-    /// Its other names in this network.
+    /// The VM's other names in this network.
     pub aliases: BTreeSet<String>,
 }
 

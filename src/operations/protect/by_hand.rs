@@ -23,7 +23,7 @@ impl StartedByHand {
         Ok(StartedByHand { memory_mib, has_disk: status.disk.is_some(), has_card: status.net.is_some() })
     }
 
-    /// Its specification as it runs.
+    /// The VM's specification as it runs.
     pub fn spec(&self) -> VmSpec {
         VmSpec {
             memory_mib: self.memory_mib,

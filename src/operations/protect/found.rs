@@ -16,9 +16,9 @@ pub(super) struct Found<'a> {
     pub vm: Vm,
     /// Whether a replica runs it, or waits to boot it.
     pub runs: bool,
-    /// Its devices, if it runs without a specification.
+    /// The VM's devices, if it runs without a specification.
     pub by_hand: Option<StartedByHand>,
-    /// Its specification, or what that would be. `None`: it is new.
+    /// The VM's specification, or what that would be. `None`: it is new.
     pub running: Option<VmSpec>,
 }
 
@@ -68,7 +68,7 @@ impl<'a> Found<'a> {
         self.vm.runner().is_none() && self.placement().filter(is_restoring).is_some_and(has_failed)
     }
 
-    /// Whether it exists, and gets these settings only by a boot.
+    /// Whether the VM exists, and gets these settings only by a boot.
     pub fn needs_boot_for(&self, wanted: &VmSpec) -> bool {
         self.running.as_ref().is_some_and(|now| now.until_boot_of(wanted).next_boot.is_some())
     }

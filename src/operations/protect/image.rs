@@ -78,7 +78,7 @@ impl Request<'_> {
         self.send_if_changed(view, [&earlier, spec], Image { id: RootId::of(&file)?, origin, is_file }, &file).await
     }
 
-    /// The same as [`send`](Self::send), but the first specification's image may do for the second.
+    /// Like [`send`](Self::send), but the first specification's image may do for the second.
     async fn send_if_changed(
         &self,
         view: &View,

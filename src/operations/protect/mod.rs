@@ -70,7 +70,7 @@ pub enum Mode {
     BootAnew,
     /// [`update`](crate::update) boots the VM right afterwards.
     Update,
-    /// The same, and the change applies to the [previous](VmSpec::previous) settings.
+    /// Like `Update`, and the change applies to the [previous](VmSpec::previous) settings.
     Rollback,
     /// The VM is new, and does not boot yet. So its new volumes are not awaited: see [`Request::new_volumes`].
     Create,
@@ -145,12 +145,12 @@ impl<'a> Request<'a> {
         self.new_volumes.into_inner().unwrap_or_default()
     }
 
-    /// The same request, with a snapshot before it lets a new image boot.
+    /// This request, with a snapshot before it lets a new image boot.
     pub fn guarded_by(self, safeguard: Option<&'a impl BeforeWrite>) -> Self {
         Request { safeguard: safeguard.map(|it| it as _), ..self }
     }
 
-    /// The same for a `change` that applies this amendment.
+    /// A request for a `change` that applies this amendment.
     pub fn amending(vm: &'a str, mode: Mode, change: &'a dyn Change, by: &'a Amendment) -> anyhow::Result<Self> {
         let root = match &by.guest {
             Some(GuestKind::Linux { root: Root::Container(name), .. }) => Some(NamedRoot::Container(name.parse()?)),

@@ -94,7 +94,7 @@ pub(super) async fn update(
     next_boot(found, wanted)
 }
 
-/// The same, if the hosts still have the previous root image.
+/// Like `update`, if the hosts still have the previous root image.
 pub(super) async fn rollback(found: &Found<'_>, wanted: VmSpec, hosts: Hosts<'_>) -> anyhow::Result<Records> {
     let records = update(found, wanted.clone(), hosts).await?;
     bootable::check_unreplaced(found.view, &wanted).await.map(|()| records)

@@ -29,7 +29,7 @@ pub struct Dispute {
     node: NodeId,
     /// The machine of that node.
     machine: Option<String>,
-    /// Whether it is known not to have been copying.
+    /// Whether the node is known not to have been copying.
     is_whole: bool,
     #[serde(flatten)]
     cause: Cause,

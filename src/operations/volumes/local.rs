@@ -24,12 +24,12 @@ pub fn data_directory(what: &str) -> anyhow::Result<PathBuf> {
 pub struct Local(PathBuf);
 
 impl Local {
-    /// Those in `$XDG_DATA_HOME/lockstep/volumes`, or `~/.local/share/lockstep/volumes`.
+    /// The volumes in `$XDG_DATA_HOME/lockstep/volumes`, or `~/.local/share/lockstep/volumes`.
     pub fn open() -> anyhow::Result<Self> {
         data_directory("volumes").map(Local)
     }
 
-    /// Their directory, which may not exist yet.
+    /// The volumes' directory, which may not exist yet.
     pub fn directory(&self) -> &Path {
         &self.0
     }

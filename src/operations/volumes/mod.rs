@@ -67,7 +67,7 @@ pub async fn wait_for_chain(known: &Known, name: &str) -> anyhow::Result<()> {
     wait_for_chains(known, vec![name.into()]).await
 }
 
-/// The same for several volumes. The timeout begins anew with each one that is complete.
+/// Like `wait_for_chain`, for several volumes. The timeout begins anew with each one that is complete.
 async fn wait_for_chains(known: &Known, mut names: Vec<String>) -> anyhow::Result<()> {
     while !names.is_empty() {
         let progress = async {

@@ -29,7 +29,7 @@ impl Stack<'_> {
         Ok(((named.is_empty() || !protected.is_empty()).then_some(protected), in_docker))
     }
 
-    /// Those of these services that have a VM or a container, in the stages of their starts.
+    /// The `services` that have a VM or a container, in the stages of their starts.
     async fn existing(&self, services: &Selection) -> anyhow::Result<Vec<Selection>> {
         let vms = BTreeSet::from_iter(self.vms(&[])?.into_iter().map(|(_, service)| service));
         let containers = BTreeSet::from_iter(self.containers(&services.in_docker).await?.into_iter().map(|it| it.0));
@@ -228,7 +228,7 @@ impl Stack<'_> {
         Ok(())
     }
 
-    /// Those of the `named` services, or of all, that have been created and do not run.
+    /// The services that have been created and do not run, among the `named` ones or all.
     pub async fn stopped(&self, named: &[String]) -> anyhow::Result<Vec<String>> {
         let (protected, in_docker) = self.split(named)?;
         let mut all = if let Some(named) = &protected { self.stopped_in_vms(named).await? } else { Vec::new() };

@@ -1,4 +1,4 @@
-//! Links a project's networks, and waits until both sides know each other.
+//! Links a project's networks, and waits until both engines know each other.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -39,7 +39,7 @@ impl Stack<'_> {
         }))
     }
 
-    /// The same for networks that both engines use. It also refuses one that is no bridge.
+    /// The linking host for networks that both engines use. It also refuses one that is no bridge.
     pub(crate) async fn require_linking_host(&self, shared: &BTreeSet<String>) -> anyhow::Result<String> {
         let refusal = |names: String| {
             format!(
@@ -55,7 +55,7 @@ impl Stack<'_> {
         Ok(host)
     }
 
-    /// Those of these networks that Docker has as bridges.
+    /// The networks among `names` that Docker has as bridges.
     pub(crate) async fn bridges(&self, names: &BTreeSet<String>) -> anyhow::Result<BTreeSet<String>> {
         let all = self.ask_docker(Engine::networks).await?.into_iter().filter(|it| it.driver == "bridge");
         Ok(all.map(|network| network.name).filter(|name| names.contains(name)).collect())
@@ -92,7 +92,7 @@ impl Stack<'_> {
         Ok(())
     }
 
-    /// The same for all services of the project.
+    /// Like `await_stand_ins`, for all services of the project.
     pub(crate) async fn await_own_stand_ins(&self) -> anyhow::Result<()> {
         if self.linking_hosts().await?.is_empty() {
             Ok(())

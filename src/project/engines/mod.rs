@@ -30,7 +30,8 @@ use super::Stack;
 /// The services that `up` has left to Docker, each with the name of its engine's host.
 pub(super) type Recorded = BTreeMap<String, String>;
 
-/// Those by project. So a change of their engine is known to be one, and a command without the files finds them.
+/// The table of the services that were left to Docker, by project. So a change of their engine is known to be one, and
+/// a command without the files finds them.
 pub(super) fn record(sessions: &Arc<Sessions>) -> Table<String, Recorded> {
     Table::open(sessions, "in-docker")
 }

@@ -66,7 +66,7 @@ struct Found {
     containers: Containers,
     sources: Sources,
     in_use: DockerUsage,
-    /// Those for directories.
+    /// The choices for directories.
     choices: Vec<DataChoice>,
 }
 
@@ -118,7 +118,7 @@ impl Stack<'_> {
         Ok(arriving)
     }
 
-    /// Waits until the VMs that are to have backups are protected, and warns of those that do not get there.
+    /// Waits until the VMs that are to have standbys are protected, and warns of those that do not get there.
     async fn await_protection(&self) -> anyhow::Result<bool> {
         let began = tokio::time::Instant::now();
         loop {

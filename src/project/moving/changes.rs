@@ -26,7 +26,7 @@ use crate::{FirstUp, Stack};
 /// What an `up` does about data that Docker has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FromDocker {
-    /// It moves those of services whose engine has changed, and refuses to start without others.
+    /// `up` moves the data of services whose engine has changed, and refuses to start without others.
     Changed,
     /// `--from-docker`.
     All,
@@ -39,7 +39,7 @@ pub enum FromDocker {
 struct Changes {
     leaving: BTreeSet<String>,
     arriving: BTreeSet<String>,
-    /// Those that only start here: Docker has nothing of them, or that is to be ignored.
+    /// The services that only start here: Docker has nothing of them, or that is to be ignored.
     starting: BTreeSet<String>,
 }
 
@@ -53,7 +53,7 @@ pub struct Moves<'a> {
 }
 
 impl Stack<'_> {
-    /// Those of these services that the files leave to Docker, although lockstep has their current data.
+    /// The `services` that the files leave to Docker, although lockstep has their current data.
     pub(super) async fn leaving(&self, services: &[String]) -> anyhow::Result<BTreeSet<String>> {
         if services.is_empty() {
             return Ok(BTreeSet::new());
@@ -89,7 +89,7 @@ impl Stack<'_> {
         Ok(())
     }
 
-    /// Those of these protected services whose current data are still Docker's, each with its engine's host.
+    /// The protected `services` whose current data are still Docker's, each with its engine's host.
     async fn awaiting_arrival<'n>(&self, services: impl IntoIterator<Item = &'n String>) -> anyhow::Result<Recorded> {
         let (services, mut recorded) = (BTreeSet::from_iter(services), self.recorded_in_docker().await?);
         recorded.retain(|service, _| services.contains(service));
@@ -114,7 +114,7 @@ impl Stack<'_> {
         Ok(())
     }
 
-    /// Those of these services whose engine was Docker. Fails unless that engine is this computer's, and answers.
+    /// The `services` whose engine was Docker. Fails unless that engine is this computer's, and answers.
     async fn changed_engines(&self, services: &BTreeSet<String>) -> anyhow::Result<BTreeSet<String>> {
         let awaited = self.awaiting_arrival(services).await?;
         let Some((service, host)) = awaited.first_key_value() else { return Ok(BTreeSet::new()) };

@@ -130,7 +130,7 @@ pub struct Parked {
     /// The name that Docker Compose would give its replacement at first.
     barred_name: String,
     pub service: String,
-    /// It starts after those of lower rounds.
+    /// The container starts after those of lower rounds.
     round: usize,
     policy: RestartPolicy,
     was_running: bool,
@@ -193,7 +193,7 @@ pub(crate) fn print_restoring_commands(parked: &[Parked], is_barred: bool) {
     }
 }
 
-/// Those that the engine still has, each with its present state.
+/// The parked containers that the engine still has, each with its present state.
 fn present<'a>(engine: &Engine, parked: &'a [Parked]) -> anyhow::Result<Vec<(&'a Parked, Container)>> {
     let all = engine.containers()?;
     Ok(parked.iter().filter_map(|old| Some((old, all.iter().find(|it| it.id == old.id)?.clone()))).collect())
@@ -294,7 +294,7 @@ pub(crate) fn unbar(engine: &Engine, parked: &[Parked]) -> anyhow::Result<usize>
     Ok(present.len())
 }
 
-/// The same, and gives the containers their restart policies back.
+/// Like `unbar`, and gives the containers their restart policies back.
 pub(crate) fn release(engine: &Engine, parked: &[Parked]) -> anyhow::Result<()> {
     unbar(engine, parked)?;
     for (old, _) in present(engine, parked)?.iter().filter(|(_, now)| !restarts(&now.host_config.restart_policy)) {

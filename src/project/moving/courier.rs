@@ -49,7 +49,7 @@ impl fmt::Display for Place {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Task {
     Measure,
-    /// The same before a write. A directory that is missing is made.
+    /// Measures a place before a write. A directory that is missing is made.
     Prepare,
     /// Sends the tree with all attributes, for a copy on the same host.
     PackExactly,
@@ -63,7 +63,7 @@ impl Task {
         matches!(self, Task::Prepare | Task::Unpack(_))
     }
 
-    /// Whether it must see the owners as the host does, and not as the services do.
+    /// Whether the task must see the owners as the host does, and not as the services do.
     fn needs_host_ids(&self) -> bool {
         match self {
             Task::Measure | Task::PackWithDrafts => false,
@@ -240,7 +240,7 @@ impl Couriers {
         }
     }
 
-    /// The same for files of this computer.
+    /// Starts a courier for files of this computer.
     pub(crate) fn start_here(
         &self,
         task: Task,

@@ -101,7 +101,7 @@ pub(crate) fn slots(project: &Project, images: &mut Images) -> anyhow::Result<Ve
 /// The image that a service's VM has.
 pub struct Running {
     pub name: String,
-    /// The same with its digest, if the VM's record has that.
+    /// The image's name with its digest, if the VM's record has that.
     pub pinned: Option<String>,
 }
 

@@ -38,7 +38,7 @@ pub struct Move {
     pub phase: Phase,
     /// The name of the engine's host.
     pub engine: String,
-    /// Those that move.
+    /// The services that move.
     pub services: BTreeSet<String>,
     /// In the order of their starts.
     pub containers: Vec<Parked>,
@@ -74,7 +74,7 @@ impl Move {
         self.volumes.iter().filter(is_copy).map(|(name, _)| name.clone()).collect()
     }
 
-    /// It and the others as one.
+    /// Merges the completed moves into this one.
     pub fn joined(mut self) -> Move {
         if let Some(others) = self.others.take() {
             self.services.extend(others.services);
@@ -100,7 +100,7 @@ impl Stack<'_> {
         Table::open(&self.managed.writer.sessions, "moves")
     }
 
-    /// Those of all projects.
+    /// The moves of all projects.
     pub(super) async fn all_moves(&self) -> anyhow::Result<BTreeMap<String, Move>> {
         self.moves().read().await
     }

@@ -41,7 +41,7 @@ pub struct Run {
     pub publishes_ports: bool,
     /// More ports, in the short syntax of `ports`.
     pub ports: Vec<String>,
-    /// Whether it gets the service's names.
+    /// Whether the service gets the service's names.
     pub uses_aliases: bool,
 }
 
@@ -84,7 +84,7 @@ fn step<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     })
 }
 
-/// Whether it has something that only one VM can have.
+/// Whether the service has something that only one VM can have.
 fn needs_its_vm(service: &Service) -> bool {
     !service.volumes.is_empty() || !service.volumes_from.is_empty() || service.network_of.is_some()
 }

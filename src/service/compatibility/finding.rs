@@ -11,9 +11,9 @@ use serde::Serialize;
 pub(super) enum Severity {
     /// No VM can give the service what it needs.
     Obstacle,
-    /// It cannot run until its settings change.
+    /// The service cannot run until its settings change.
     Refusal,
-    /// It runs, but not quite as in Docker.
+    /// The service runs, but not quite as in Docker.
     Caveat,
 }
 
@@ -47,7 +47,7 @@ pub(super) struct Finding {
     pub severity: Severity,
     /// A clause that can follow "because" or "but".
     pub reason: String,
-    /// Whether it rests on names, and not on a key or an observation.
+    /// Whether the finding rests on names, and not on a key or an observation.
     #[serde(rename = "Guess")]
     pub is_guess: bool,
     /// A sentence, without its full stop.

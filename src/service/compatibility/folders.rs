@@ -19,9 +19,9 @@ use crate::names::shown;
 const LIBRARY: &str = "movies movie films tv tvshows tvseries shows series anime music audiobooks podcasts books ebooks \
                        comics manga roms downloads download torrents torrent usenet completed";
 const INBOX: &str = "consume consumption inbox incoming blackhole ingest scans";
-/// These are often an application's own.
+/// Words for folders that are often an application's own.
 const COLLECTION: &str = "media library photos pictures videos video documents files storage nas";
-/// These hand files over, but the service is of use without that.
+/// Words for folders that hand files over, although the service is of use without that.
 const EXCHANGE: &str = "backup backups dump dumps export exports import watch share shares sync recordings";
 /// In a target, these mark what the service keeps for itself.
 const STATE: &str = "config configs configuration conf etc cache db database postgresql mysql metadata transcode \
@@ -92,7 +92,7 @@ impl Folder<'_> {
         self.bind.path.starts_with(&self.project.directory)
     }
 
-    /// Whether it is in the project, or named after the service.
+    /// Whether the folder is in the project, or named after the service.
     fn is_own(&self) -> bool {
         let path = self.bind.path.to_string_lossy();
         let parts = Vec::from_iter(path.split('/').map(|part| String::from_iter(words(part))).chain(words(&path)));

@@ -9,7 +9,7 @@ use super::finding::{Finding, Kind};
 use super::programs::{Program, Role};
 
 const TUN: &str = "/dev/net/tun";
-/// Those of OpenVPN, WireGuard, IPsec and ZeroTier, all with UDP.
+/// The ports of OpenVPN, WireGuard, IPsec and ZeroTier, all with UDP.
 const VPN_PORTS: [u16; 5] = [1194, 51820, 500, 4500, 9993];
 /// A guest has its own, or does not miss them.
 const HARMLESS_DEVICES: [&str; 4] = ["/dev/shm", "/dev/random", "/dev/urandom", "/dev/null"];

@@ -65,7 +65,7 @@ pub struct Judged {
 }
 
 impl Judged {
-    /// Whether it runs as it is written, and can do its job.
+    /// Whether the service runs as it is written, and can do its job.
     pub fn can_run(&self) -> bool {
         self.verdict != Protectability::CannotBeProtected
     }

@@ -30,7 +30,7 @@ pub(super) enum Role {
     Proxy,
     /// Is slow on one processor.
     Heavy,
-    /// The same, and needs several GiB.
+    /// Is slow on one processor, and needs several GiB.
     Large,
 }
 

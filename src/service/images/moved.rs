@@ -32,7 +32,7 @@ pub fn stored(store: &Store, project: &Project, service: &Service) -> anyhow::Re
     stored_as(store, &project.name, &service.name, service.image.parse()?)
 }
 
-/// The same for a service whose image has this name.
+/// Like `stored`, for a service whose image has this name.
 pub fn stored_as(store: &Store, project: &str, service: &str, name: Reference) -> anyhow::Result<Option<Pulled>> {
     Ok(match store.find(&moved_name(project, service, name.clone()))? {
         Some(moved) => Some(Pulled { name: name.to_string(), ..moved }),
@@ -46,7 +46,7 @@ impl Images {
         self.moved.project = Some(project.name.clone());
     }
 
-    /// The same, even if their policies ask for others.
+    /// Lets this project's services keep the images that they have brought, even if their policies ask for others.
     pub fn keep_moved(&mut self, project: &Project) {
         self.moved = Moved { project: Some(project.name.clone()), are_kept: true, one_off: None };
     }

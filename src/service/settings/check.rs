@@ -191,7 +191,7 @@ mod tests {
         }
     }
 
-    /// Its image may exist already, or come from a registry.
+    /// The service's image may exist already, or come from a registry.
     #[test]
     fn a_missing_context_is_only_a_warning() {
         assert_eq!(config("a: {build: /}").unwrap(), "");

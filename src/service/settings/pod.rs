@@ -184,7 +184,7 @@ fn add_seed(image: &mut Tree, place: &Path, volume: &str, containers: &[(Contain
 }
 
 impl<'a> Settings<'a> {
-    /// Whether it is a container, and so only a part of its VM's settings.
+    /// Whether the service is a container, and so only a part of its VM's settings.
     pub fn is_container(&self) -> bool {
         self.shares.is_some()
     }
@@ -199,7 +199,8 @@ impl<'a> Settings<'a> {
         all.map(|port| if port.contains('/') { port } else { port + "/tcp" }).collect()
     }
 
-    /// Those of the pod of these containers, which are in the order of their starts. Its ports are not chosen yet.
+    /// The settings of the pod of these containers, which are in the order of their starts. Its ports are not chosen
+    /// yet.
     pub fn of_pod(project: &Project, members: &[&Settings<'a>]) -> anyhow::Result<Self> {
         let (mut images, mut containers) = (BTreeMap::new(), Vec::<(Container, Tree)>::new());
         for member @ Settings { service, image: (_, path), .. } in members {

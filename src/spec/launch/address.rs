@@ -21,8 +21,8 @@ fn device(address: &Address) -> anyhow::Result<&str> {
     address.parent.as_deref().context("only agents move a routed address: use `lockstep protect`")
 }
 
-/// It is the same at each boot, so that neighbours' tables and leases stay valid. Two clusters on one LAN may have VMs of
-/// one name.
+/// The MAC address is the same at each boot, so that neighbours' tables and leases stay valid. Two clusters on one LAN
+/// may have VMs of one name.
 fn default_mac(vm: &str, address: &Address) -> [u8; 6] {
     if let Some(ip) = address.ip {
         return mac_of(ip);

@@ -21,7 +21,7 @@ use crate::{RestartPolicy, VmSpec};
 #[derive(Clone, Debug, Default)]
 #[allow(missing_docs, reason = "the fields are those of `Launch` and `VmSpec`")]
 pub struct Amendment {
-    /// These are removed first.
+    /// The settings to remove, which happens first.
     pub unset: Vec<Unset>,
     pub guest: Option<GuestKind>,
     pub options: Options,
@@ -182,7 +182,7 @@ fn on_each_host(what: &str, path: &Path) -> anyhow::Result<()> {
 }
 
 impl Amendment {
-    /// The same in a form that depends neither on this process's working directory nor on its environment.
+    /// This amendment in a form that depends neither on this process's working directory nor on its environment.
     pub fn for_any_host(mut self) -> anyhow::Result<Self> {
         let program = &mut self.options.program;
         program.env = program.env.drain(..).filter_map(with_value).collect();

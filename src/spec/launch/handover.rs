@@ -17,14 +17,14 @@ use crate::stored::words::without_address;
 /// How a replica starts.
 #[derive(Clone, Copy, Debug)]
 pub enum Start {
-    /// It boots the guest.
+    /// The replica boots the guest.
     Boot {
-        /// The instruction sets that the VM's possible hosts share. `None`: one of them has release 0.2.
+        /// The instruction sets that the VM's possible hosts share. `None`: one of them does not say.
         shared: Option<Cpu>,
     },
-    /// It restores the guest from its log.
+    /// The replica restores the guest from its log.
     Restore,
-    /// It gets the guest from its primary.
+    /// The replica gets the guest from its primary.
     Backup,
 }
 
@@ -33,7 +33,7 @@ pub enum Start {
 pub struct Handover<'a> {
     /// The VM's name.
     pub vm: &'a str,
-    /// Its record, with this host's path of the root image.
+    /// The VM's record, with this host's path of the root image.
     pub spec: &'a VmSpec,
     /// The TAP device that the agent has created for it.
     pub tap: Option<&'a str>,

@@ -56,13 +56,13 @@ pub struct Launch {
     pub options: Options,
     /// A Linux program and its arguments, or those of its entry point. For other guests, the kernel's command line.
     pub arguments: Vec<String>,
-    /// Its instruction sets.
+    /// The guest's instruction sets.
     pub processor: Processor,
-    /// Its memory, in MiB.
+    /// The VM's memory, in MiB.
     pub memory_mib: u64,
-    /// Its disk, which may consist of the program's named volumes.
+    /// The VM's disk, which may consist of the program's named volumes.
     pub disk: Option<Disk>,
-    /// Its network card.
+    /// The VM's network card.
     pub card: Option<Card>,
     /// The ports of the host that lead to it.
     #[serde(with = "as_text::list")]
@@ -80,7 +80,7 @@ pub enum GuestKind {
     Elf(PathBuf),
     /// A Linux program.
     Linux {
-        /// Its files.
+        /// The guest's files.
         root: Root,
         /// An ELF image in place of lockstep's own kernel.
         kernel: Option<PathBuf>,
@@ -104,7 +104,7 @@ pub enum Root {
     File(PathBuf),
     /// The container image of this name. Each agent has its root image at another path.
     Container(String),
-    /// Those of this host that the program needs, and these.
+    /// The files of this host that the program needs, and these.
     ThisHost(Vec<PathBuf>),
 }
 
@@ -113,19 +113,19 @@ pub enum Root {
 pub enum Processor {
     /// All that its hosts have.
     Offered,
-    /// These.
+    /// The given instruction sets.
     Given(#[serde(with = "as_text::one")] Cpu),
-    /// Those of release 0.2, on that release's machine.
+    /// The instruction sets of release 0.2, on that release's machine.
     Previous,
 }
 
 impl GuestKind {
-    /// Whether it is a Linux program or a stock kernel.
+    /// Whether the guest is a Linux program or a stock kernel.
     pub(crate) fn is_linux(&self) -> bool {
         matches!(self, GuestKind::Linux { .. } | GuestKind::Stock { .. })
     }
 
-    /// Whether it is a stock kernel.
+    /// Whether the guest is a stock kernel.
     pub fn is_stock(&self) -> bool {
         matches!(self, GuestKind::Stock { .. })
     }
@@ -145,7 +145,7 @@ impl GuestKind {
 }
 
 impl Launch {
-    /// That of a guest without settings, devices and protection.
+    /// The launch of a guest without settings, devices and protection.
     pub fn new(guest: GuestKind) -> Self {
         let (options, arguments, disk, card, ports, protection) = Default::default();
         let (processor, memory_mib) = (Processor::Offered, guest.default_mib());

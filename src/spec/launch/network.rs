@@ -18,7 +18,7 @@ pub enum NetworkChoice {
     Alone,
     /// `none`: no card.
     Offline,
-    /// These networks between VMs.
+    /// A member of these networks between VMs.
     Member(Networks),
 }
 

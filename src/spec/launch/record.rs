@@ -10,8 +10,8 @@ use crate::card::{Card, Link};
 use crate::{Guest, VmSpec};
 
 impl Launch {
-    /// That of a specification, without the changes that wait in it. Fails if a later release has written a setting that
-    /// this one does not know.
+    /// The launch of a specification, without the changes that wait in it. Fails if a later release has written a
+    /// setting that this one does not know.
     pub(crate) fn of(spec: &VmSpec) -> anyhow::Result<Self> {
         spec.undecoded.iter().try_for_each(|undecoded| Err(undecoded.error()))?;
         let mut launch = Launch {
@@ -93,7 +93,7 @@ impl Launch {
 }
 
 impl Protection {
-    /// That of a specification.
+    /// The protection of a specification.
     pub fn of(spec: &VmSpec) -> Self {
         let VmSpec { heartbeat_ms, timeout_ms, method, log, .. } = *spec;
         Protection { heartbeat_ms, timeout_ms, method, log }

@@ -184,7 +184,7 @@ impl GuestRecord {
 }
 
 impl BootRecord {
-    /// That of the guest that runs.
+    /// The boot record of the guest that runs.
     pub fn of(spec: &VmSpec) -> Self {
         BootRecord::encode(spec.boot_settings())
     }

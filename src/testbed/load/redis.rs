@@ -63,7 +63,7 @@ impl Connection {
         })
     }
 
-    /// The same for a request with only one right answer.
+    /// Sends a request that has only one right answer, and checks that.
     pub fn expect(&mut self, words: &[&str], right: &Reply) -> Result<()> {
         match self.ask(words)? {
             reply if reply == *right => Ok(()),

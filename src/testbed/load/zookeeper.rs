@@ -56,7 +56,7 @@ pub enum LoadError {
         asked: i32,
         /// The request that the reply is for.
         answered: i32,
-        /// Its error.
+        /// The server's error code.
         code: i32,
     },
     /// The member refused to open a session.

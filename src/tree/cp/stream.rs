@@ -20,7 +20,7 @@ pub struct Keeps {
 }
 
 impl Keeps {
-    /// Those of a file's extended attributes that the guest gets.
+    /// The extended attributes of a file that the guest gets.
     pub fn attributes(self, mut all: Extended, path: &Path, dropped: &mut Dropped) -> Extended {
         let mut room = if self.extended { ATTRIBUTES_MAX } else { 0 };
         all.retain(|name, value| {
@@ -41,7 +41,7 @@ impl Keeps {
 /// A file, without its contents.
 #[derive(Clone, Debug, Default)]
 pub struct Entry {
-    /// Its attributes. The lengths follow from the next two fields.
+    /// The entry's attributes. The lengths follow from the next two fields.
     pub head: Head,
     /// The file's name in its directory.
     pub name: Vec<u8>,

@@ -89,7 +89,7 @@ fn label(vm: &str, cluster: &str, time: u64) -> Label {
     Label { name, owner, cluster: cluster.into(), time, volumes: Some([1].into()), predecessors: BTreeMap::new() }
 }
 
-/// It keeps only the last backup.
+/// A retention that keeps only the last backup.
 fn retention(newest: &Label) -> Retention {
     let (check, pinned) = (Check::default(), BTreeSet::new());
     Retention { newest: newest.clone(), schedule: schedule(), check, pinned, needs_prune: false }
@@ -165,7 +165,7 @@ impl Site {
         listing.backups
     }
 
-    /// Those of the complete backups.
+    /// The times of the complete backups.
     fn times(&self) -> Vec<u64> {
         self.backups().iter().filter(|it| it.is_complete()).map(|it| it.label.time).collect()
     }

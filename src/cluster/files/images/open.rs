@@ -51,7 +51,7 @@ pub async fn open(arbiter: &ArbiterUri, id: RootImageId, directory: Option<Roots
     Ok(())
 }
 
-/// The same for the image of a VM, if the cluster's records name it.
+/// Opens the image of a VM, if the cluster's records name it.
 pub async fn open_for(arbiter: &ArbiterUri, vm: &str) -> anyhow::Result<()> {
     match cluster(arbiter).await?.and_then(|view| images::of_vm(view.vms.get(vm)?)) {
         Some(id) => open(arbiter, RootImageId { bytes: id.bytes, digest: id.digest }, None).await,

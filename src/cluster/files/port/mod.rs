@@ -19,7 +19,7 @@ pub use server::{DEFAULT_PORT, Server};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
-/// How long the other side may do nothing.
+/// How long the peer may do nothing.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Files are copied in pieces of this size.
@@ -67,9 +67,9 @@ pub fn image_name(digest: u128) -> String {
 /// A file in a [`Directory`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listed {
-    /// Its name.
+    /// The file's name.
     pub name: String,
-    /// Its size.
+    /// The file's size.
     pub bytes: u64,
     /// When it was written last, in milliseconds since 1970 UTC.
     pub modified_ms: u64,
