@@ -36,7 +36,7 @@ pub struct App {
     pub name: &'static str,
     /// The arguments that may follow it; `None`: there are none.
     pub words: Option<&'static str>,
-    /// Its settings, in addition to the [common](COMMON) ones.
+    /// Its settings, in addition to the common ones.
     pub settings: &'static [Setting],
     /// A one-line description.
     pub about: &'static str,

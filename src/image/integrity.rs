@@ -1,6 +1,6 @@
 //! Knows which digest the file of a root image must have. A machine computes the digest anyway, so the check is free.
 //!
-//! In a directory of [`Roots`](crate::roots::Roots), that is the file's name. In the [cache](crate::cache), where the
+//! In a directory of [`Roots`](crate::roots::Roots), that is the file's name. In the [cache], where the
 //! name stands for the image's sources, it is an extended attribute. Any other file is the user's, who may change it.
 
 use std::path::{Path, PathBuf};

@@ -87,7 +87,8 @@ pub enum Unkept {
 }
 
 impl Options {
-    /// Prepares the boot of a Linux program or a pod. The arguments are those of [`Program::boot`].
+    /// Prepares the boot of a Linux program or a pod. `words`: the program and its arguments, or those of the image's
+    /// entry point. `disk`: the number of sectors of each disk image.
     pub fn boot(&self, root: Root, words: &[String], disk: &[u64], unkept: Unkept) -> anyhow::Result<LinuxBoot> {
         match self.program.containers.is_empty() {
             true => self.program.boot_alone(&self.vm, root, words, disk, unkept),

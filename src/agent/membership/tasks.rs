@@ -1,4 +1,4 @@
-//! What a daemon does for a member that asks at its [port](super::port).
+//! What a daemon does for a member that asks at its port.
 
 use std::net::IpAddr;
 use std::path::Path;

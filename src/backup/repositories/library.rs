@@ -94,8 +94,7 @@ fn is_meant(owner: &Owner, name: Option<&str>) -> bool {
 
 /// A volume by its name, by its key in the project's files, or by the directory that it keeps there.
 fn volume_in<V>(volumes: &BTreeMap<String, V>, owner: &Owner, name: &str) -> anyhow::Result<String> {
-    let mut project = Project::default();
-    project.name = owner.name().into();
+    let project = Project { name: owner.name().into(), ..Project::default() };
     let of_directory = project.directory_volume(Path::new(name.trim_start_matches("./").trim_end_matches('/')));
     let found = [name.to_owned(), format!("{}_{name}", owner.name()), of_directory]
         .into_iter()

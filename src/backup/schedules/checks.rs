@@ -26,7 +26,7 @@ pub struct Check {
     /// How many checks have passed before it.
     pub number: u32,
     /// Into how many shares it has divided the data, of which it has read one. restic assigns a pack by the remainder
-    /// of its ID, so with powers of two, any [`MAX_SHARES`] checks in a row read every pack.
+    /// of its ID, so with powers of two, any `MAX_SHARES` checks in a row read every pack.
     pub shares: u32,
     /// What it has found, or a prune after it.
     pub damage: Option<String>,

@@ -139,7 +139,7 @@ pub struct Taken {
     pub is_locked: bool,
 }
 
-/// By their [keys](key).
+/// The schedules, by the keys of their owners.
 pub type Rows = BTreeMap<String, Row>;
 
 /// The schedules of all owners, by their `key`.

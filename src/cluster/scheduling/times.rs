@@ -304,7 +304,7 @@ impl Times {
         Times { needs, ..Times::default() }
     }
 
-    /// True once in each generation, and then after each [`ASK_AGAIN_NS`] until the replica has answered.
+    /// True once in each generation, and then after each `ASK_AGAIN_NS` until the replica has answered.
     pub fn begins_to_ask(&mut self, vm: &str, runner: &Replica) -> bool {
         let is_due = |(_, at_ns): &(u64, u64)| !self.needs.contains_key(vm) && self.long(Some(at_ns), ASK_AGAIN_NS);
         let begins = self.asked.get(vm).is_none_or(is_due);

@@ -155,7 +155,7 @@ impl Stack<'_> {
         let mut images = BTreeMap::new();
         for (vm, service) in self.vms(&[])? {
             let Some(guest) = self.state_of(&vm)?.spec.and_then(|spec| spec.is.guest) else { continue };
-            let running = match guest.program().containers.iter().find(|&it| it.name == service).cloned() {
+            let running = match guest.program().containers.iter().find(|it| it.name == service).cloned() {
                 Some(container) => container.image.map(|name| Running { name, pinned: None }),
                 None => guest.root.map(|name| Running { name, pinned: guest.image.and_then(|image| image.origin) }),
             };

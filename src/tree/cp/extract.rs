@@ -1,7 +1,7 @@
 //! Creates the files of a guest's tree on this host.
 //!
 //! Nothing lands outside the destination: each file is created by one name in a directory that is open, and no symbolic
-//! link is followed. The destination itself is never reached through [a link of an earlier copy](super::links). The guest
+//! link is followed. The destination itself is never reached through a link of an earlier copy. The guest
 //! gets no devices here, no programs that lend rights, and hard links only to files of the same copy.
 
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! Reads and writes the parts of a [tree](lockstep_abi::exec::tree). A guest may send anything.
+//! Reads and writes the parts of a [tree]. A guest may send anything.
 
 use std::io::{self, Read, Write};
 use std::path::Path;

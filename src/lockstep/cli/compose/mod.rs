@@ -78,9 +78,7 @@ fn project(args: &ComposeArgs) -> anyhow::Result<Project> {
             Ok(project)
         }
         Err(_) if !needs_files && args.project_name.is_some() && !lockstep_compose::has_files(&source) => {
-            let mut project = Project::default();
-            project.name = lockstep_compose::project_name(&source)?;
-            Ok(project)
+            Ok(Project { name: lockstep_compose::project_name(&source)?, ..Project::default() })
         }
         Err(error) => Err(error.into()),
     }
