@@ -36,6 +36,7 @@
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
 #![allow(clippy::disallowed_methods, reason = "this crate connects lockstep with the host")]
 
+#[cfg(feature = "http")]
 #[macro_use(note)]
 extern crate lockstep_hypervisor;
 

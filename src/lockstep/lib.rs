@@ -41,6 +41,7 @@
 //! | [`cli`] | the command line; one file for each command |
 
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
+#![cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "the commands that the demo leaves out use it"))]
 
 #[macro_use(note)]
 extern crate lockstep_hypervisor;

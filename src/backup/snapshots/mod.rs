@@ -172,7 +172,6 @@ impl Snapshots {
     }
 
     /// Keeps the settings of VMs that are about to be removed, for the snapshot before their next version.
-    #[cfg(feature = "full")]
     pub(crate) async fn keep_settings(&self, owner: &Owner, settings: &Settings) -> anyhow::Result<Snapshot> {
         let newest = self.known.newest();
         let saved = |name: String| newest.catalogue.volumes.get(&name).map(|volume| (name, SavedVolume::of(volume)));

@@ -13,6 +13,7 @@ use lockstep_hypervisor::process::{raise_descriptor_limit, runtime};
 use lockstep_hypervisor::units;
 use lockstep_image::roots::Roots;
 use lockstep_machine::log::file::LogReader;
+use lockstep_operations::volumes::{NODE_TIMEOUT, state_of};
 use lockstep_os::priority::{limit_realtime_share, set_lowest_realtime_priority};
 use lockstep_os::task::AnyFuture;
 use lockstep_store::blocks::store::Store;
@@ -34,7 +35,7 @@ use tokio::time::{sleep, timeout};
 use super::args::hosts::address;
 use super::args::http::HttpArgs;
 use super::args::listen::{listen, wait_for_predecessor};
-use super::volume::{CatalogueArgs, NODE_TIMEOUT, state_of};
+use super::volume::CatalogueArgs;
 
 /// The time between two attempts of a new disk to replace a lost one.
 const NUMBER_PAUSE: Duration = Duration::from_secs(1);

@@ -14,11 +14,11 @@ use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::{SharedValue, catalogue};
 use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::units;
+use lockstep_operations::volumes::NODE_TIMEOUT;
 use lockstep_operations::volumes::histories::Copies;
 use lockstep_operations::volumes::{
     CHAIN_TIMEOUT, COPIES, Local, POLL_PAUSE, health_of, histories, least_used, unreachable, wait_for_chain,
 };
-pub use lockstep_operations::volumes::{NODE_TIMEOUT, state_of};
 use lockstep_store::catalogue::{Known, SizedBy, VolumeRecord};
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::chain::node::Standing;
