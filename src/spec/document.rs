@@ -21,7 +21,7 @@ pub enum RecordError {
     #[error("it is longer than {MAX_BYTES} bytes")]
     Long,
     /// The record is not a valid JSON record.
-    #[error("it is damaged: {0}")]
+    #[error("it cannot be read: {0}")]
     Json(serde_json::Error),
     /// The record is newer than this program.
     #[error("it is of version {0}; this program understands {VERSION}")]

@@ -71,7 +71,7 @@ fn no_command_of_a_project_skips_a_vm_whose_record_it_cannot_read() {
 
     records.write("vms/shop-db/spec", &service(&[])[..20]);
     for refusal in [records.run("compose -p shop down").unwrap_err(), records.saved_vms("shop").unwrap_err()] {
-        assert!(refusal.contains("the record of the VM `shop-db` cannot be read"), "{refusal}");
+        assert!(refusal.contains("the record of the VM `shop-db` is unusable: it cannot be read"), "{refusal}");
     }
 
     records.run("rm --force shop-db").unwrap();

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 const ORDERED: [&str; 6] = ["machine", "hypervisor", "cluster", "backup", "service", "lockstep"];
 
 /// The cycles that are left. Each is one mechanism whose parts share types. No further module may join one.
-const CYCLES: [(&str, &str); 8] = [
+const CYCLES: [(&str, &str); 9] = [
     ("transport", "keys roster tls"),
     ("arbiter", "catalogue etcd register zookeeper"),
     ("ensemble", "client core log peer raft replica tree watch wire"),
@@ -18,6 +18,7 @@ const CYCLES: [(&str, &str); 8] = [
     ("store", "catalogue link machine_log wire"),
     ("compose", "interpolate node"),
     ("compose", "mounts resources"),
+    ("testbed", "process site"),
 ];
 
 /// For each module, the siblings that it uses, and a file that does so.

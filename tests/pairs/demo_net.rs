@@ -40,7 +40,7 @@ fn clients_keep_their_connections_when_the_host_is_killed() {
     {
         assert_eq!(figures(&shown, promise, 1), [0.0], "{shown}");
     }
-    for state in ["A: primary, protected, generation 1", "B: backup, following, generation 1", "B: unprotected"] {
+    for state in ["A: primary, protected, generation 1", "B: standby, following, generation 1", "B: unprotected"] {
         assert!(shown.contains(state), "{state}: {shown}");
     }
     let left = std::fs::read_dir("/run/netns").expect("there is a directory of namespaces");

@@ -235,7 +235,7 @@ impl View {
     pub fn check_spec(&self, name: &str) -> anyhow::Result<()> {
         if let Some(Versioned { is: why, .. }) = self.unreadable_specs.get(name) {
             bail!(
-                "the record of the VM `{name}` cannot be read: {why}. Use the release that has written it, or give \
+                "the record of the VM `{name}` is unusable: {why}. Use the release that has written it, or give \
                  up the VM and keep its volumes: lockstep rm --force {name}"
             );
         }

@@ -57,7 +57,7 @@ pub struct PrimaryArgs {
     /// Boot the guest at once, without waiting for a standby
     #[arg(long)]
     start_alone: bool,
-    /// Take standbys with any processor and back end. They need release 0.6, and the instruction sets of --cpu
+    /// Take standbys with any processor and back end. They need the instruction sets of --cpu
     ///
     /// With a standby that differs from this host, the pair works as with --verify-outputs, unless both hosts have
     /// --allow-other-cpu.

@@ -54,7 +54,7 @@ fn an_update_changes_exactly_what_it_names() {
         ("--unset net", "--net ip=dhcp", ""),
         ("--log-quorum none", "--log-quorum 2/3 --release-on quorum", ""),
         ("--unset log-quorum", "--log-quorum 2/3 --release-on quorum", ""),
-        ("--unset primary,standby,avoid,require", "--primary a --backup b --avoid x --require rack=1", ""),
+        ("--unset primary,backup,avoid,require", "--primary a --backup b --avoid x --require rack=1", ""),
     ] {
         assert_eq!(after(&[FULL, update]).unwrap(), after(&[&FULL.replace(old, new)]).unwrap(), "{update}");
     }

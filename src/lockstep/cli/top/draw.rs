@@ -288,7 +288,7 @@ mod tests {
         let text = shown.join("\n");
         for line in [
             " alpha        primary     protected    gen 1   guest starting, up 0 ns  alpha:1",
-            " beta         standby      following    gen 1   unreachable  beta:1",
+            " beta         standby     following    gen 1   unreachable  beta:1",
             " its standby on beta may not be able to take over",
             " register: generation 1, alpha",
             "HOST             AGENT RUNS PROTECTS GUEST MEMORY       CPU",
