@@ -111,7 +111,7 @@ pub enum Problem {
     #[serde(rename = "no-backup")]
     NoStandby { advice: Option<String> },
     /// The VM's standby was not observed to be able to take over.
-    #[serde(rename = "standby-unfit")]
+    #[serde(rename = "backup-unfit")]
     StandbyUnfit { host: String },
     /// The VM's snapshots keep failing, so its log is not shortened.
     SnapshotsFail { error: String },

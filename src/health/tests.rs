@@ -408,7 +408,7 @@ fn a_vm_whose_writes_do_not_complete_is_stalled_and_no_loss_is_called_survived()
 
 #[test]
 fn a_vm_is_not_stalled_while_only_a_join_waits() {
-    let health = after(|seen| status(seen, "a").waits_for = Some("a pause (only a new standby waits)".into()));
+    let health = after(|seen| status(seen, "a").waits_for = Some("a pause (only a new backup waits)".into()));
     assert_ne!(health.vms["db"].state, VmState::Stalled);
 }
 

@@ -151,7 +151,7 @@ impl Service {
 impl fmt::Display for Service {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Service::Channel => "backups",
+            Service::Channel => "standbys",
             Service::Control => "the console",
             Service::Storage => "other storage nodes and hosts",
             Service::Nbd => "NBD clients",

@@ -199,7 +199,7 @@ fn at_a_terminal_the_escape_key_works_and_every_way_out_restores_it() {
     let addresses = pair.addresses();
     let mut console = AtTerminal::open(&addresses);
     console.keys(b"ab\x03\x1ds");
-    console.shows("[lockstep: vm on a, backup, ");
+    console.shows("[lockstep: vm on a, standby, ");
     console.keys(b"\x1d?");
     console.shows("[lockstep: keys: ");
     pair = pair.fail_over();

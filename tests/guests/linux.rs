@@ -229,7 +229,7 @@ fn a_host_that_says_nothing_has_not_stopped_its_machine() {
     let asked = BufReader::new(stop.stdout.as_mut().unwrap()).lines().next();
     host.signal(Signal::SIGSTOP);
     let stopped = stop.wait_with_output().unwrap();
-    assert!(asked.is_some_and(|line| line.is_ok_and(|line| line.contains("is being stopped"))));
+    assert!(asked.is_some_and(|line| line.is_ok_and(|line| line.ends_with(": stopping"))));
     assert!(!stopped.status.success(), "{}", text(&stopped.stdout));
 }
 

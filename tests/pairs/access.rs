@@ -95,7 +95,7 @@ fn another_user_reads_the_status_and_needs_keys_for_more() {
         assert!(!matches!(backup.read(&mut [0]), Ok(1)));
     });
     eventually("the primary refuses a standby", || {
-        cluster.agents.logs().contains("port for backups: permission").then_some(())
+        cluster.agents.logs().contains("port for standbys: permission").then_some(())
     });
 
     stranger.gets_keys();

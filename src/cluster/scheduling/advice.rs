@@ -37,7 +37,7 @@ pub fn boot_command(name: &str, spec: &VmSpec) -> String {
 /// What ends the wait of a new VM for its first standby.
 fn remedies_for_first_standby(name: &str, spec: &VmSpec) -> String {
     let step = match spec.program().service {
-        Some(_) => "put `x-lockstep: {standbys: 0}` into its Compose file, and repeat the command".into(),
+        Some(_) => "put `x-lockstep: {backups: 0}` into its Compose file, and repeat the command".into(),
         None => format!("lockstep protect {name} --backups 0"),
     };
     format!("Start or add another host (lockstep cluster token), or run it unprotected: {step}")

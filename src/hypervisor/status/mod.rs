@@ -309,8 +309,9 @@ pub struct Status {
 
 /// The kind that preemptions have in [`Status::log_kinds`] while the guest runs in safe mode.
 pub(crate) const SAFE_MODE: &str = "safe-mode";
-/// The end of [`Status::waits_for`] while the guest serves, and only a new backup has to wait.
-pub(crate) const ONLY_JOIN_WAITS: &str = " (only a new standby waits)";
+/// The end of [`Status::waits_for`] while the guest serves, and only a new backup has to wait. Release 0.8
+/// compares this text.
+pub(crate) const ONLY_JOIN_WAITS: &str = " (only a new backup waits)";
 
 impl Status {
     /// The JSON for the console port, which has all fields.
