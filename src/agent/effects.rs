@@ -90,7 +90,7 @@ impl Driver {
     /// Records the removals between the last view and this one that their commands have not recorded.
     async fn record_removals(&self, view: &View) {
         for (vm, newest) in view.unrecorded_removals(&self.view) {
-            if let Err(error) = self.writer().patient().record_removal(vm, newest).await {
+            if let Err(error) = self.writer().retrying().record_removal(vm, newest).await {
                 tracing::warn!(vm, error = &error as &dyn std::error::Error, "its removal is not recorded");
             }
         }

@@ -78,7 +78,7 @@ impl Driver {
                 }
                 Start::Boot { shared: boot_cpu(view, vm, spec, host) }
             }
-            Origin::Primary { .. } => Start::Backup,
+            Origin::Primary { .. } => Start::Standby,
             Origin::Log { .. } => {
                 Handover::pair_words(spec).iter().for_each(|word| add(&[word]));
                 Start::Restore

@@ -164,7 +164,7 @@ pub(super) struct TakenPorts {
     files: Files,
     claims: Arc<Mutex<Claims>>,
     /// The poll runs in the background: it reads the descriptors of all processes, and writes to a disk that may hang.
-    looking: Background<Tried>,
+    polling: Background<Tried>,
     /// What the last poll has begun with, and when.
     polled_at: Option<(Tried, Instant)>,
     explained: Tried,
@@ -176,7 +176,7 @@ impl TakenPorts {
         let left =
             files.read_reserved().into_iter().map(|it| (it, Claim::Left { since: Instant::now(), engine: None }));
         let claims = Arc::new(Mutex::new(Claims(left.collect())));
-        TakenPorts { files, claims, looking: Background::default(), polled_at: None, explained: Tried::default() }
+        TakenPorts { files, claims, polling: Background::default(), polled_at: None, explained: Tried::default() }
     }
 
     /// What the ingress has tried, with the holders of the closed ports. `wanted`: the options of all VMs.
@@ -185,15 +185,15 @@ impl TakenPorts {
         let has_claims = !self.claims.try_lock().is_ok_and(|claims| claims.0.is_empty());
         let is_recent =
             self.polled_at.as_ref().is_some_and(|(last, at)| *last == tried && at.elapsed() < POLL_INTERVAL);
-        if !self.looking.is_busy() && tried.closed.is_empty() && !has_claims {
+        if !self.polling.is_busy() && tried.closed.is_empty() && !has_claims {
             self.explained = tried;
-        } else if self.looking.is_busy() || !is_recent {
-            if !self.looking.is_busy() {
+        } else if self.polling.is_busy() || !is_recent {
+            if !self.polling.is_busy() {
                 self.polled_at = Some((tried.clone(), Instant::now()));
             }
             let (files, claims, wanted) = (self.files.clone(), self.claims.clone(), wanted());
             let poll = move || Ok(claims.lock().unwrap_or_else(PoisonError::into_inner).poll(&files, &wanted, tried));
-            if let Some(Ok(explained)) = self.looking.run(poll) {
+            if let Some(Ok(explained)) = self.polling.run(poll) {
                 self.explained = explained;
             }
         }

@@ -67,7 +67,7 @@ pub(crate) fn vm_json(view: &View, name: &str, vm: &Vm, figures: &Figures) -> Va
         "machine_log": vm.runner().and_then(|replica| status_of(figures, replica)?.machine_log.as_ref()),
         "register": register,
         "placement": vm.placement.as_ref().map(|placement| &placement.is),
-        "advice": advice(view, name),
+        "advice": advice(view, &Default::default(), name),
         "sides": vm.replicas.iter().map(replica).collect::<Vec<_>>(),
     });
     set_specs(&mut json, vm, VmSpec::without_secrets);

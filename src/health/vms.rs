@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use lockstep_cluster::records::Replica;
-use lockstep_cluster::scheduling::advice::advice_with;
+use lockstep_cluster::scheduling::advice;
 use lockstep_cluster::scheduling::filter::{Fitting, Wanted};
 use lockstep_cluster::scheduling::lan;
 use lockstep_cluster::scheduling::times::Times;
@@ -97,7 +97,7 @@ pub(super) fn examine(
     let (mut all, times) = (BTreeMap::new(), &Times::with_needs(seen.pairs.clone()));
     for (name, vm) in &seen.view.vms {
         let case = Case { seen, times, machines, name, vm };
-        let (mut problems, mut advice) = (Vec::new(), advice_with(&seen.view, times, name));
+        let (mut problems, mut advice) = (Vec::new(), advice::advice(&seen.view, times, name));
         let has_failed = case.has_failed(advice.is_some());
         match vm.runner() {
             // Its replicas are ending too, and no loss can harm it any more.

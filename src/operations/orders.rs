@@ -93,7 +93,7 @@ impl Managed {
             following: Arc::new(Following::start(sessions.clone())),
             location,
             arbiter: arbiter.clone(),
-            writer: Writer::new(sessions).patient(),
+            writer: Writer::new(sessions).retrying(),
             is_quiet: false,
         };
         let mut views = managed.following.views();
@@ -399,7 +399,7 @@ fn describe(view: &View, name: &str, vm: &Vm, awaits_boot: bool) -> String {
     let trouble = trouble.filter(|_| vm.condition() != Condition::Protected).unwrap_or_default();
     // The remedies for that are printed only once.
     let lack = lacks_first_standby(view, name).map(|_| "no host can be its first standby".to_owned());
-    match lack.or_else(|| advice(view, name).filter(|_| !has_claimed)) {
+    match lack.or_else(|| advice(view, &Default::default(), name).filter(|_| !has_claimed)) {
         Some(advice) => format!("{text}{trouble}: {advice}"),
         None => format!("{text}{trouble}"),
     }

@@ -37,20 +37,13 @@ fn hidden<'a>(rows: &'a BTreeMap<String, Row>, project: &str) -> BTreeMap<&'a st
 impl Stack<'_> {
     /// Warns of services that a proxy would find in Docker, and misses here.
     pub(super) async fn warn_of_hidden_labels(&self) -> anyhow::Result<()> {
-        let (rows, view) = (listings::table(&self.managed.writer.sessions).read().await?, self.managed.view()?);
+        let rows = listings::table(&self.managed.writer.sessions).read().await?;
         for (reader, others) in hidden(&rows, &self.project.name) {
             note!(
                 "warning: the Docker socket of `{reader}` hides the proxy labels of `{}`: they share no network. Give \
                  `{reader}` `x-lockstep: {{docker_socket: all}}`, or `docker_socket: networks` if that is intended",
                 others.join("`, `")
             );
-        }
-        let is_wide = |it: &Listing| it.project == self.project.name && it.socket_shows_all == Some(true);
-        for (vm, _) in rows.iter().filter(|(_, row)| row.services.iter().any(is_wide)) {
-            let mut replicas = view.vms.get(vm).into_iter().flat_map(|vm| &vm.replicas);
-            if let Some(old) = replicas.find(|replica| replica.program.starts_with("0.6.")) {
-                note!("warning: `{vm}` has release 0.6 on {}, which ignores `docker_socket: all`", old.host);
-            }
         }
         Ok(())
     }

@@ -157,7 +157,7 @@ fn after_failed_restores_the_advice_names_the_host_that_wrote_the_log() {
         times.poll(seconds * 1_000_000_000, &view);
         let Some(Act::Place(place)) = decide(&view, "h1", &times).pop() else { continue };
         view.vms.get_mut("vm0").unwrap().placement.as_mut().unwrap().is = place.placement.clone();
-        let advice = advice(&view, "vm0").unwrap();
+        let advice = advice(&view, &Default::default(), "vm0").unwrap();
         assert_eq!(advice.starts_with("lost with its hosts; start h0 (it ran the VM"), failures > 0, "{advice}");
         // The restore wins a generation, and then diverges.
         let Some(host) = place.placement.primary else { continue };

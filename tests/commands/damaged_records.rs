@@ -74,6 +74,10 @@ fn no_command_of_a_project_skips_a_vm_whose_record_it_cannot_read() {
         assert!(refusal.contains("the record of the VM `shop-db` is unusable: it cannot be read"), "{refusal}");
     }
 
+    // The VM may have the port.
+    let refusal = records.run("protect other --guest kv --publish 7000:7000").unwrap_err();
+    assert!(refusal.contains("the record of the VM `shop-db` is unusable"), "{refusal}");
+
     records.run("rm --force shop-db").unwrap();
     assert_eq!(records.saved_vms("shop"), Ok(0));
 }
@@ -93,6 +97,14 @@ fn a_damaged_table_of_links_is_not_an_empty_one() {
 
     records.write("links", r#"{"b": {"networks": ["front"]}}"#);
     eventually("the repaired table is read", || hosts().filter(|hosts| *hosts == ["b"]));
+}
+
+#[test]
+fn damaged_reports_of_links_keep_no_replica_from_its_neighbours() {
+    let records = Records::start();
+    records.write("link-reports", "{");
+    let followed = tables::reports(&records.sessions).follow_or_empty();
+    assert!(eventually("the replica goes on", || followed.borrow().clone()).is_empty());
 }
 
 #[test]

@@ -8,13 +8,12 @@
 //! server: a `Greeting`
 //! client: with a token, an `Application`
 //! server: the roster that lists the client
-//! client: as a member, from version 2 on, it may send a `Request`
-//! server: a `HostReport`, from version 3 on the result of a `Task`, from 5 on whether a `Claim` is contested, or from 6 on
-//!         the `Records` of its mirror
+//! client: as a member, it may send a `Request`
+//! server: a `HostReport`, the result of a `Task`, whether a `Claim` is contested, or from version 6 on the `Records`
+//!         of its mirror
 //! ```
 //!
-//! The greeting has the server's [`VERSION`]. A client speaks that or its own, whichever is older, and says which. Release
-//! 0.3 has version 1: it sends no such field, and ignores it.
+//! The greeting has the server's [`VERSION`]. A client speaks that or its own, whichever is older, and says which.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -122,7 +121,7 @@ pub struct Greeting {
     pub roster: Roster,
     /// The host's clock, in seconds since 1970.
     pub time_s: u64,
-    /// The [number](INSTANCE) of its daemon, from version 5 on.
+    /// The [number](INSTANCE) of its daemon.
     #[serde(default)]
     pub instance: Option<u64>,
 }
@@ -208,7 +207,7 @@ async fn answer(
             }
         }
         Some((&BY_TOKEN, id)) => {
-            let read = async { Some((arbiters.clone()?, arbiters?.read_patiently().await.ok()?)) };
+            let read = async { Some((arbiters.clone()?, arbiters?.read_with_retries().await.ok()?)) };
             let Some((arbiters, record)) = read.await else { return Ok(socket.write_u8(Hint::NO_MAJORITY).await?) };
             let Some((token, _)) = record.token(str::from_utf8(id)?) else {
                 return Ok(socket.write_u8(Hint::UNKNOWN_TOKEN).await?);
@@ -388,11 +387,8 @@ pub(crate) async fn greet(host: impl ToSocketAddrs, id: &str) -> anyhow::Result<
     timeout(ANSWER_TIME, asking).await.context("no answer")?
 }
 
-/// Asks a host that has greeted for its report. That of version 1 is empty. `None`: it does not answer.
+/// Asks a host that has greeted for its report. `None`: it does not answer.
 pub(crate) async fn ask_for_report(Greeted { mut stream, version }: Greeted) -> Option<HostReport> {
-    if version == first_version() {
-        return Some(HostReport::default());
-    }
     let asking = async {
         send(&mut stream, &Ok(Versioned::to(version, Request::Report))).await?;
         receive(&mut stream).await
@@ -402,14 +398,17 @@ pub(crate) async fn ask_for_report(Greeted { mut stream, version }: Greeted) -> 
 
 /// Has the daemon at `address` carry out a task for the member with this ID.
 pub async fn request(address: IpAddr, id: &str, task: Task) -> anyhow::Result<bool> {
-    decide(address, id, task.since(), Request::Task { task }).await
+    decide(address, id, Request::Task { task }).await
 }
 
-/// Makes a request that is answered with yes or no, and that the port has had since this version and release.
-async fn decide(address: IpAddr, id: &str, (needed, release): (u32, &str), request: Request) -> anyhow::Result<bool> {
+/// The oldest [`VERSION`] that gets tasks.
+const VERSION_OF_0_8: u32 = 5;
+
+/// Makes a request that is answered with yes or no.
+async fn decide(address: IpAddr, id: &str, request: Request) -> anyhow::Result<bool> {
     let Greeted { mut stream, version } =
         greet((address, MEMBER_PORT), id).await?.1.context("these keys were removed")?;
-    ensure!(version >= needed, "its daemon is older than {release}: install the new program, and restart its unit");
+    ensure!(version >= VERSION_OF_0_8, "its daemon runs a release before 0.8: install 0.8 there first");
     send(&mut stream, &Ok(Versioned::to(version, request))).await?;
     timeout(APPLICATION_TIME, receive(&mut stream)).await.context("no answer")?
 }
@@ -432,7 +431,7 @@ pub(crate) async fn finds_holder(claim: &Claim, id: &str) -> bool {
 
 /// Whether the daemon at `address` does.
 pub(crate) async fn ask_for_holder(address: IpAddr, id: &str, claim: &Claim) -> anyhow::Result<bool> {
-    decide(address, id, (5, "0.8"), Request::FindHolder { claim: claim.clone() }).await
+    decide(address, id, Request::FindHolder { claim: claim.clone() }).await
 }
 
 /// The records that the daemon at `address` mirrors, if they show the change `since` or a later one.
@@ -598,14 +597,8 @@ mod tests {
     }
 
     #[test]
-    fn release_0_3_ignores_the_version_and_a_later_one_is_refused_by_name() {
+    fn a_later_version_is_refused_by_name() {
         let of = |version| json(Versioned { version, message: application() });
-        // That release decodes and encodes the messages without their wrapper.
-        assert_eq!(received::<Application>(&of(VERSION)).unwrap().name, "d");
-        assert_eq!(received::<Greeting>(&json(super::greeting(roster("a1")))).unwrap().roster, roster("a1"));
-        let old: Versioned<Greeting> = received(&json(greeting())).unwrap();
-        assert_eq!((old.version, old.message.roster), (1, greeting().roster));
-
         let known = |version| received::<Versioned<Application>>(&of(version)).unwrap().known();
         assert!(known(1).is_ok() && known(VERSION).is_ok());
         assert!(known(VERSION + 1).unwrap_err().to_string().contains(&format!("not {}", VERSION + 1)));

@@ -110,7 +110,7 @@ impl Arbiters {
     }
 
     /// Like [`read`](Self::read), but it waits while the arbiters elect a leader or change their group.
-    pub(crate) async fn read_patiently(&self) -> anyhow::Result<Record> {
+    pub(crate) async fn read_with_retries(&self) -> anyhow::Result<Record> {
         let began = Instant::now();
         loop {
             match self.read().await {

@@ -50,7 +50,7 @@ pub fn accept_new_disk() -> anyhow::Result<()> {
     Membership::required()?;
     ensure!(!data::are_there(), "--new-disk: this host's data are in {DATA}. Leave the option out");
     let arbiters = Arbiters::open()?;
-    runtime()?.block_on(arbiters.read_patiently()).context(
+    runtime()?.block_on(arbiters.read_with_retries()).context(
         "--new-disk needs a majority of the arbiters on other hosts. Start those. If there are none, or their data are \
          lost too, see docs/guide/hosts.md",
     )?;

@@ -35,7 +35,7 @@ impl Survey {
     /// Asks all of them, as the member with this ID.
     pub async fn take(arbiters: &Arbiters, id: &str) -> anyhow::Result<Survey> {
         let records = async {
-            arbiters.read_patiently().await?;
+            arbiters.read_with_retries().await?;
             let catalogue = arbiters.catalogue().await?.newest().catalogue.clone();
             anyhow::Ok((read_current_over(&arbiters.sessions).await?, catalogue))
         };

@@ -42,14 +42,6 @@ pub enum Task {
 }
 
 impl Task {
-    /// The first version of the port that has it, and that version's release.
-    pub(super) fn since(&self) -> (u32, &'static str) {
-        match self {
-            Task::Identify(..) | Task::Adopt(_) | Task::IsOutdated(_) | Task::Restart(_) => (3, "0.6"),
-            Task::TestNotifier(_) | Task::ReloadNotifier => (4, "0.7"),
-        }
-    }
-
     pub(super) async fn carry_out(self) -> anyhow::Result<bool> {
         let process = |server| {
             let command = match server {

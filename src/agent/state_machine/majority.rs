@@ -98,9 +98,9 @@ impl Census {
         }
         let may_hold = !is_lost(&Vec::from_iter(self.voters.values().map(|voter| *voter != Voter::Leaves)));
         let since_ns = *self.probing_since_ns.get_or_insert(now_ns);
-        let is_patient = now_ns.saturating_sub(since_ns) < self.timeout_ns;
+        let is_within_timeout = now_ns.saturating_sub(since_ns) < self.timeout_ns;
         for (name, voter) in self.voters.iter_mut().filter(|_| may_hold) {
-            if !stays(name, *voter) && (*voter == Voter::Unknown || *voter == Voter::Silent && is_patient) {
+            if !stays(name, *voter) && (*voter == Voter::Unknown || *voter == Voter::Silent && is_within_timeout) {
                 if *voter == Voter::Unknown {
                     effects.push(Effect::Note(format!("the arbiters keep their majority only if {name} answers")));
                 }

@@ -70,7 +70,7 @@ impl Worker {
             self.provide(&repository).await?;
             on_a_thread(move || access::try_credentials(&repository)).await?;
         }
-        change_claimed(&self.sessions, self.run.id, |row| row.pass_trial(&self.run)).await
+        change_claimed(&self.sessions, self.run.id, Row::pass_trial).await
     }
 
     /// Creates a repository that is missing. If a schedule has used it, it is a share that is not mounted, or a loss

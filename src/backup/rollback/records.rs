@@ -26,6 +26,7 @@ pub(super) fn others(
     settings: &Settings,
     volumes: &BTreeSet<String>,
 ) -> anyhow::Result<View> {
+    view.check_specs(|_, _| false)?;
     let mut others = view.clone();
     others.vms.retain(|name, vm| vm.spec.is_none() || Owner::of(name, vm) != *owner);
     if let Some(name) = settings.vms.keys().find(|name| others.vms.contains_key(*name)) {

@@ -133,7 +133,7 @@ impl Change {
     }
 }
 
-/// The result of a schedule's trial. There is none if an agent of release 0.7 has rewritten the schedule.
+/// The result of a schedule's trial. There is none if the schedule was removed or replaced meanwhile.
 async fn await_trial(sessions: &Arc<Sessions>, key: &str) -> anyhow::Result<Option<Result<(), Failure>>> {
     let mut version = None;
     loop {

@@ -221,11 +221,10 @@ impl Row {
         self.progress.trial = self.progress.trial.map(|trial| if trial == from { to } else { trial });
     }
 
-    /// Credentials that were set during the run still need their own trial. `run` is the claim as it was made, because
-    /// release 0.7 drops a field from the stored one.
-    pub(crate) fn pass_trial(&mut self, run: &Run) {
+    /// Credentials that were set during the run still need their own trial.
+    pub(crate) fn pass_trial(&mut self) {
         self.advance_trial(Trial::Running, Trial::Passed);
-        self.progress.run.take_if(|_| run.is_only_trial);
+        self.progress.run.take_if(|run| run.is_only_trial);
     }
 
     /// Records the result of the run that was under way.
@@ -313,7 +312,7 @@ mod tests {
             if is_replaced {
                 row.progress.trial = Some(Trial::Wanted);
             }
-            row.pass_trial(&row.progress.run.clone().unwrap());
+            row.pass_trial();
         }
         assert_eq!(row.progress, Progress { due: DAY, trial: Some(Trial::Passed), ..Progress::default() });
 

@@ -259,7 +259,7 @@ impl Snapshot {
     /// What the user must know if it is not of exactly one moment.
     pub fn warning(&self) -> Option<String> {
         let vms = Vec::from_iter(self.unheld.iter().map(String::as_str)).join("`, `");
-        let why = "that needs a primary of release 0.7 or later in this cluster (lockstep versions)";
+        let why = "that needs a primary that this cluster lists (lockstep vms)";
         (!vms.is_empty()).then(|| {
             format!("the volumes may not be of one moment, because the writes of `{vms}` were not held: {why}")
         })

@@ -152,7 +152,7 @@ pub enum Unknown {
     #[error("it does not answer")]
     Unreachable,
     /// The host's agent does not know the request.
-    #[error("its agent is of an older release")]
+    #[error("its agent runs a release before 0.8: install 0.8 there first")]
     OlderRelease,
     /// The host has no agent that could be asked.
     #[error("it runs no agent")]

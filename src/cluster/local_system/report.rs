@@ -73,7 +73,7 @@ impl std::fmt::Display for FailedTrial {
 pub struct Daemon {
     /// By how many seconds its clock differs from this computer's.
     pub clock_difference_s: u64,
-    /// The daemon's report. It is empty if the daemon is of an earlier release.
+    /// The daemon's report. It is empty if the answer cannot be read.
     pub report: HostReport,
 }
 

@@ -97,6 +97,25 @@ where
         BTreeMap<K, V>: Send + Sync,
         Self: 'static,
     {
+        self.spawn_follower(None)
+    }
+
+    /// Follows the rows for a reader that removes nothing because of them, and must not wait for ever. It gets none if the
+    /// record is damaged from the start.
+    pub fn follow_or_empty(self) -> Followed<K, V>
+    where
+        BTreeMap<K, V>: Send + Sync,
+        Self: 'static,
+    {
+        self.spawn_follower(Some(Arc::default()))
+    }
+
+    /// `if_damaged` takes the place of rows that could never be read.
+    fn spawn_follower(self, if_damaged: Option<Arc<BTreeMap<K, V>>>) -> Followed<K, V>
+    where
+        BTreeMap<K, V>: Send + Sync,
+        Self: 'static,
+    {
         let ((sender, rows), runtime) = (watch::channel(None), self.sessions.handle().clone());
         runtime.spawn(task::any(async move {
             let mut but = None;
@@ -106,7 +125,7 @@ where
                     () = sender.closed() => return,
                     () = self.sessions.superseded(&link) => None,
                     () = session.gone() => Some(link.address().to_owned()),
-                    _ = self.follow_through(&session, &sender) => Some(link.address().to_owned()),
+                    _ = self.follow_through(&session, &sender, &if_damaged) => Some(link.address().to_owned()),
                 };
                 tokio::time::sleep(PAUSE).await;
             }
@@ -118,6 +137,7 @@ where
         &self,
         session: &Session,
         sender: &watch::Sender<Option<Arc<BTreeMap<K, V>>>>,
+        if_damaged: &Option<Arc<BTreeMap<K, V>>>,
     ) -> Result<(), zk::Error> {
         // This server may be behind the last one.
         session.barrier(self.sessions.root()).await?;
@@ -125,7 +145,12 @@ where
             let (_, watcher) = session.client.check_and_watch_stat(&self.path()).await?;
             match self.get(session).await? {
                 Ok(rows) => _ = sender.send_if_modified(|last| last.replace(Arc::new(rows)) != *last),
-                Err(damage) => note!("warning: {damage:#}"),
+                Err(damage) => {
+                    note!("warning: {damage:#}");
+                    if if_damaged.is_some() && sender.borrow().is_none() {
+                        sender.send_replace(if_damaged.clone());
+                    }
+                }
             }
             if watcher.changed().await.event_type == zk::EventType::Session {
                 return Ok(());

@@ -61,13 +61,8 @@ pub fn lacks_first_standby(view: &View, name: &str) -> Option<PlacementErrors> {
     Fitting { view, times: &Times::default() }.choose(&Wanted { vm: name, spec, other: Some(primary) }, None).err()
 }
 
-/// The message about a VM; `None` if there is nothing to report.
-pub fn advice(view: &View, name: &str) -> Option<String> {
-    advice_with(view, &Times::default(), name)
-}
-
-/// The message about a VM, if `times` knows what the guests need.
-pub fn advice_with(view: &View, times: &Times, name: &str) -> Option<String> {
+/// The message about a VM. `times` may know what the guests need. `None`: there is nothing to report.
+pub fn advice(view: &View, times: &Times, name: &str) -> Option<String> {
     let vm = view.vms.get(name)?;
     if vm.register.is_none() && vm.runner().is_some_and(|runner| runner.generation > 0) {
         return Some("its register is lost, so no failover is possible (lockstep register --help)".into());
@@ -216,9 +211,9 @@ mod tests {
         let replica = Replica { host: "a".into(), role: Role::Primary, generation: 2, ..Replica::default() };
         let mut view = View::default();
         view.vms.insert("vm".into(), Vm { replicas: vec![replica], ..Vm::default() });
-        assert!(advice(&view, "vm").is_some_and(|advice| advice.contains("its register is lost")));
+        assert!(advice(&view, &Default::default(), "vm").is_some_and(|advice| advice.contains("its register is lost")));
         let claim = Claim { generation: 2, host: 1, host_name: "a".into(), shared_with: None, control: None };
         view.vms.get_mut("vm").expect("it is there").register = Some(claim);
-        assert_eq!(advice(&view, "vm"), None);
+        assert_eq!(advice(&view, &Default::default(), "vm"), None);
     }
 }

@@ -203,7 +203,7 @@ impl Vm {
 }
 
 fn runs(replica: &Replica) -> bool {
-    // Replicas of earlier releases begin with this record, whatever they are.
+    // A replica may begin with this record, whatever its role.
     let is_starting = replica.state == Phase::Unknown && replica.generation == 0;
     matches!(replica.role, Role::Primary | Role::Unprotected) && !is_starting
 }

@@ -149,7 +149,7 @@ pub fn recover_vms(
         let outcome = outcome_of(vm, volumes);
         if let Some(spec) = &vm.spec {
             // One node cannot be a log's quorum, and the preferred hosts may be gone.
-            let spec = VmSpec { log: None, primary: None, standby: None, ..spec.is.at_next_boot() };
+            let spec = VmSpec { primary: None, standby: None, ..spec.is.at_next_boot().without_log() };
             write(paths.spec(name), spec.to_bytes());
             let before = vm.placement.as_ref().map(|placement| placement.is.clone()).unwrap_or_default();
             let new = Placement { number: before.number + 1, ..Placement::default() };

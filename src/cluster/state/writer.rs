@@ -114,7 +114,7 @@ impl Writer {
     }
 
     /// Lets each write outlast an election. An agent has other work, and decides anew instead.
-    pub fn patient(self) -> Self {
+    pub fn retrying(self) -> Self {
         Writer { timeout: ELECTION, ..self }
     }
 

@@ -123,7 +123,7 @@ fn linked<'a>(report: &'a Report, readers: &'a [&Listing]) -> impl Iterator<Item
 }
 
 async fn follow(own: &str, sessions: Arc<Sessions>, sender: &watch::Sender<History>) {
-    let (mut reports, mut heard) = (tables::reports(&sessions).follow(), BTreeMap::<String, Instant>::new());
+    let (mut reports, mut heard) = (tables::reports(&sessions).follow_or_empty(), BTreeMap::<String, Instant>::new());
     let (table, following) = (listings::table(&sessions), Following::start(sessions));
     let (mut views, began) = (following.views(), Instant::now());
     // While no arbiter answers, both stay as they are.

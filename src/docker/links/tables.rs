@@ -71,7 +71,7 @@ pub enum Fault {
     #[error("its agent does not answer")]
     NoAgent,
     /// The agent has not reported on the network yet.
-    #[error("its agent has not begun to link it, and one of release 0.7 never does")]
+    #[error("its agent has not begun to link it")]
     NotBegun,
     /// The engine cannot be reached, for this reason.
     #[error("{0}")]

@@ -7,7 +7,7 @@ crate::settings! {
     #[derive(Serialize, Deserialize)]
     #[serde(default)]
     pub struct PairSettings {
-        /// In a pair: let an output leave only when the backup has reproduced it, as between unequal hosts
+        /// In a pair: let an output leave only when the standby has reproduced it, as between unequal hosts
         ///
         /// This is slower, but no divergence can lose the VM or contradict an output. It implies --any-cpu.
         verifies_outputs: bool => hidden "verify-outputs",

@@ -459,7 +459,7 @@ impl fmt::Display for Status {
             rows.insert(2, ("protection", self.safe_mode().map_or_else(|| self.method.to_string(), safe)));
         }
         if let Some(waits_for) = &self.waits_for {
-            rows.insert(3, ("waits for", waits_for.clone()));
+            rows.insert(3, ("waits for", waits_for.replace(ONLY_JOIN_WAITS, " (only a new standby waits)")));
         }
         if let Some(kind) = self.log_kinds.iter().find(|kind| kind.kind == Kind::Preemption.name()) {
             let LogKindStatus { entries, bytes, entries_per_s, bytes_per_s, .. } = kind;

@@ -148,7 +148,7 @@ pub fn run(args: ArbiterArgs) -> anyhow::Result<ExitCode> {
         Some(ArbiterCommand::Members { peer, json }) => members(peer, *json),
         Some(ArbiterCommand::Remove { peer, id }) => remove(peer, *id),
         Some(ArbiterCommand::Discard { data }) => discard(data),
-        None => serve_patiently(args),
+        None => serve_with_retries(args),
     }
 }
 
@@ -250,7 +250,7 @@ fn give(directory: &Path, user: &str) -> anyhow::Result<()> {
 }
 
 /// Runs the arbiter, as soon as its disk lets it start.
-fn serve_patiently(args: ArbiterArgs) -> anyhow::Result<ExitCode> {
+fn serve_with_retries(args: ArbiterArgs) -> anyhow::Result<ExitCode> {
     let is_of_disk = |error: &anyhow::Error| {
         error.downcast_ref().is_some_and(StartError::is_of_sick_disk) || error.downcast_ref().is_some_and(disk::is_sick)
     };

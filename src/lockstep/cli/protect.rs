@@ -109,7 +109,7 @@ pub struct ProtectArgs {
     /// that `lockstep cluster init` has made
     #[arg(long, value_name = "MS", value_parser = units::milliseconds)]
     timeout: Option<u64>,
-    /// Number of backups: 1, or 0 for a VM that the agents only start
+    /// Number of standbys: 1, or 0 for a VM that the agents only start
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=1))]
     backups: Option<u32>,
     /// How the standby gets the state of the guest: `replay`, `checkpoint=MS` or `checkpoint=on-demand` (see

@@ -58,7 +58,9 @@ impl Listing {
         for (host, record) in view.hosts.iter().filter_map(|(name, host)| Some((name.clone(), host.record.as_ref()?))) {
             let (address, directory) = (record.control.clone(), Directory::Logs(vm.into()));
             asked.spawn(async move {
-                let Some(address) = address else { return Err((host, "its agent is of an older release".to_owned())) };
+                let Some(address) = address else {
+                    return Err((host, "its agent runs a release before 0.8: install 0.8 there first".to_owned()));
+                };
                 match timeout(LIST_TIMEOUT, files::list(&address, directory)).await {
                     Ok(Ok(files)) => Ok((host, address, files)),
                     Ok(Err(error)) => Err((host, error.to_string())),

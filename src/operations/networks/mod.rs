@@ -140,7 +140,7 @@ fn members(view: &View, settings: impl Fn(&VmSpec) -> Option<Membership>) -> Vec
 /// The directory for a replica of `vm`. While no arbiter answers, the members stay as they are.
 pub fn directory(vm: &str, sessions: Arc<Sessions>) -> Directory {
     Directory::new(vm, async move |listed| {
-        let mut reports = tables::reports(&sessions).follow();
+        let mut reports = tables::reports(&sessions).follow_or_empty();
         let following = Following::members(sessions);
         let (mut views, mut view) = (following.views(), None);
         loop {
@@ -268,6 +268,7 @@ pub async fn remove(managed: &Managed, name: &str) -> anyhow::Result<bool> {
         if !reading.record().names.contains(name) {
             return Ok(has_existed);
         }
+        reading.view.check_specs(|_, _| false)?;
         Network::of(name.into(), &members(&reading.view, membership_of)).check_unused()?;
         Network::of(name.into(), &members(&reading.view, |spec| membership_of(&spec.at_next_boot()))).check_unused()?;
         linking::unlink(managed, name, None).await?;

@@ -24,6 +24,8 @@ pub(super) struct Found<'a> {
 
 impl<'a> Found<'a> {
     pub async fn of(view: &'a View, name: &'a str) -> anyhow::Result<Self> {
+        // Any VM may have the ports, the address or the volumes that this one is to get.
+        view.check_specs(|vm, _| vm == name)?;
         ensure!(
             view.hosts.values().any(|host| host.record.is_some()),
             "no agent runs in this cluster: start one on each host (lockstep agent)"

@@ -143,8 +143,7 @@ pub async fn choose(arbiter: &ArbiterUri, known: &Known, name: &str, node: NodeI
         "there is nothing to choose: no node that answers has another history of `{name}`, or too old a copy"
     );
     let chosen = copies.of(volume).find(|(other, ..)| *other == node).zip(copies.status(volume, node));
-    let ((_, lineage, _), status) =
-        chosen.with_context(|| format!("node {node} does not answer, or is of an earlier release"))?;
+    let ((_, lineage, _), status) = chosen.with_context(|| format!("node {node} does not answer"))?;
     let serves = |node| copies.status(volume, node).is_some_and(|it| matches!(it.standing, Standing::Complete { .. }));
     let switches = !serves(node);
     if switches && !force {

@@ -25,7 +25,7 @@ pub enum Start {
     /// The replica restores the guest from its log.
     Restore,
     /// The replica gets the guest from its primary.
-    Backup,
+    Standby,
 }
 
 /// A VM's record, and what its agent adds on this host.
@@ -46,8 +46,11 @@ impl Handover<'_> {
     pub fn launch(&self) -> anyhow::Result<Launch> {
         let mut launch = match self.start {
             Start::Boot { shared } => self.boot(shared)?,
-            Start::Restore => Launch { protection: Some(Protection::of(self.spec)), ..Launch::of_devices(self.spec)? },
-            Start::Backup => Launch::of_devices(self.spec)?,
+            Start::Restore => {
+                self.spec.undecoded.iter().try_for_each(|undecoded| undecoded.check_log())?;
+                Launch { protection: Some(Protection::of(self.spec)), ..Launch::of_devices(self.spec)? }
+            }
+            Start::Standby => Launch::of_devices(self.spec)?,
         };
         launch.options.vm.address = self.address();
         if let (Some(card), Some(device), None) = (&mut launch.card, self.tap, &launch.options.vm.address) {
@@ -112,7 +115,7 @@ impl Handover<'_> {
         if let Some(root) = spec.guest.as_ref().and_then(|guest| guest.root.as_ref()) {
             add(&["--root", root]);
         }
-        if !matches!(self.start, Start::Backup) {
+        if !matches!(self.start, Start::Standby) {
             add(&["--heartbeat", &spec.heartbeat_ms.to_string(), "--timeout", &spec.timeout_ms.to_string()]);
             spec.log.iter().for_each(|log| add(&["--release-on", &log.release_on.to_string()]));
         }
@@ -141,13 +144,24 @@ mod tests {
         let record = br#"{"guest":{"root":"/r","options":["--later=1"]},"net":{"settings":"later=1"}}"#;
         let spec = VmSpec::from_bytes(record).unwrap();
         let handover = |start| Handover { vm: "vm", spec: &spec, tap: Some("t"), start };
-        for start in [Start::Backup, Start::Restore] {
+        for start in [Start::Standby, Start::Restore] {
             assert_eq!(handover(start).launch().unwrap().card, Some("tap=t".parse().unwrap()));
         }
         let boot = handover(Start::Boot { shared: None });
         assert!(format!("{:#}", boot.launch().unwrap_err()).contains("later"));
         let words = boot.words().unwrap().join(" ");
         assert!(words.starts_with("--net tap=t,later=1 ") && words.ends_with(" --later=1 --"), "{words}");
+    }
+
+    #[test]
+    fn a_log_of_a_later_release_stops_no_standby_and_can_be_dropped() {
+        let record = br#"{"guest":{"root":"/r"},"log":{"quorum":"2/3","release_on":"both","later":5}}"#;
+        let spec = VmSpec::from_bytes(record).unwrap();
+        let launch = |start| Handover { vm: "vm", spec: &spec, tap: None, start }.launch();
+        assert!(launch(Start::Standby).is_ok());
+        assert!(launch(Start::Restore).unwrap_err().to_string().contains("later"));
+        let recovered = VmSpec::from_bytes(&spec.without_log().to_bytes()).unwrap();
+        assert!(recovered.log.is_none() && recovered.check_decoded().is_ok());
     }
 
     #[test]

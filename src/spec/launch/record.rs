@@ -39,7 +39,7 @@ impl Launch {
     /// Only the root image, the disk and the link of a specification. A replica that boots nothing needs no more, and so
     /// starts whatever else a later release has written.
     pub(super) fn of_devices(spec: &VmSpec) -> anyhow::Result<Self> {
-        spec.undecoded.iter().try_for_each(|undecoded| undecoded.check_storage())?;
+        spec.undecoded.iter().try_for_each(|undecoded| undecoded.check_disk())?;
         let root = spec.guest.as_ref().and_then(|guest| guest.root.as_ref()).map(Into::into);
         let card = spec.net.as_ref().map(Card::without_settings);
         let mut launch = Launch { disk: spec.disk.clone(), card, ..Launch::new(GuestKind::Booted { root }) };

@@ -88,9 +88,14 @@ impl Undecoded {
         anyhow!("{}", self.reason.as_deref().unwrap_or_default())
     }
 
-    /// Fails unless even a replica that boots nothing has what it needs.
-    pub(crate) fn check_storage(&self) -> anyhow::Result<()> {
-        if self.disk.is_some() || self.log.is_some() { Err(self.error()) } else { Ok(()) }
+    /// Fails if the disk is among these settings. No replica starts without it.
+    pub(crate) fn check_disk(&self) -> anyhow::Result<()> {
+        if self.disk.is_some() { Err(self.error()) } else { Ok(()) }
+    }
+
+    /// Fails if the log is among these settings. A restore needs it, and a standby does not.
+    pub(crate) fn check_log(&self) -> anyhow::Result<()> {
+        if self.log.is_some() { Err(self.error()) } else { Ok(()) }
     }
 
     /// The decoded value, if there is one.

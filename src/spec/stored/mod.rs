@@ -154,6 +154,11 @@ impl Document for VmSpec {
 }
 
 impl VmSpec {
+    /// The specification without a machine log, also if this release cannot decode that.
+    pub fn without_log(self) -> Self {
+        Record { log: None, ..self.into() }.into()
+    }
+
     /// The specification as a reader of its record gets it. Only such ones may be compared.
     pub(crate) fn normalized(self) -> Self {
         Record::from(self).into()

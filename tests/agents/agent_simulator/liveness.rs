@@ -56,7 +56,7 @@ impl World {
                     continue;
                 }
             };
-            let advice = advice(&view, name).unwrap_or_default();
+            let advice = advice(&view, &Default::default(), name).unwrap_or_default();
             if !advice.contains(&words) || !advice.contains("lockstep ") {
                 return Err(format!("the advice for {name} lacks `{words}` or a command: {advice}: {vm:?}"));
             }

@@ -37,8 +37,8 @@ fn keys(ignored: &Program) -> String {
 }
 
 impl Settings<'_> {
-    /// Leaves those keys out if an agent has release 0.4, or if they are all that its VM lacks. `is_recreated`: the user
-    /// wants it to boot anew anyway.
+    /// Leaves those keys out if they are all that the service's VM lacks. `is_recreated`: the user wants it to boot anew
+    /// anyway.
     pub async fn keep_behaviour_of_0_4(
         &mut self,
         project: &Project,
