@@ -14,7 +14,7 @@
 //! | [`lifecycle`] | the steps that start and remove it |
 //! | [`console_output`] | reads its output from its console |
 //! | [`logs`] | merges its output from the files of all agents |
-//! | [`lone`] | the agent of a machine that is in no cluster |
+//! | `lone` | the agent of a machine that is in no cluster |
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
 #![allow(clippy::disallowed_methods, reason = "this crate connects lockstep with the host")]
 
@@ -24,6 +24,7 @@ extern crate lockstep_hypervisor;
 pub mod console_output;
 pub mod lifecycle;
 pub mod logs;
+#[cfg(feature = "full")]
 pub mod lone;
 pub mod networks;
 pub mod orders;

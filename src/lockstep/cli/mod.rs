@@ -3,6 +3,7 @@
 //! `args` has the options that several commands take, `tables` what they print, and `launch` runs a VM in this process.
 #![allow(clippy::disallowed_methods, reason = "this module connects lockstep with the host")]
 
+#[cfg(feature = "cluster")]
 mod agent;
 mod allocator;
 #[cfg(feature = "arbiter")]
@@ -11,39 +12,56 @@ mod args;
 mod backup;
 #[cfg(feature = "bench")]
 mod bench;
+#[cfg(feature = "cluster")]
 mod completions;
 #[cfg(feature = "cluster")]
 mod compose;
 mod console;
+#[cfg(feature = "cluster")]
 mod cp;
+#[cfg(feature = "cluster")]
 mod debug;
 mod demo;
+#[cfg(feature = "cluster")]
 mod df;
+#[cfg(feature = "cluster")]
 mod doctor;
 mod events;
 mod exec;
+#[cfg(feature = "cluster")]
 mod forget;
 mod forward;
 pub mod help;
 mod history;
+#[cfg(feature = "cluster")]
 mod hosts;
+#[cfg(feature = "cluster")]
 mod image;
+#[cfg(feature = "cluster")]
 mod inspect;
 #[cfg(feature = "tls")]
 mod keys;
 mod launch;
+#[cfg(feature = "cluster")]
 mod lifecycle;
+#[cfg(feature = "cluster")]
 mod log;
+#[cfg(feature = "cluster")]
 mod logs;
+#[cfg(feature = "cluster")]
 mod man;
 #[cfg(feature = "cluster")]
 mod membership;
+#[cfg(feature = "cluster")]
 mod network;
 mod pause;
+#[cfg(feature = "cluster")]
 mod place;
 mod primary;
+#[cfg(feature = "cluster")]
 mod protect;
 mod record;
+#[cfg(feature = "cluster")]
 mod register;
 mod replay;
 mod reset;
@@ -55,6 +73,7 @@ mod several;
 mod snapshot;
 #[cfg(feature = "cluster")]
 mod snapshots;
+#[cfg(feature = "cluster")]
 mod stats;
 mod status;
 mod stop;
@@ -64,9 +83,13 @@ mod switch;
 mod tables;
 #[cfg(feature = "top")]
 mod top;
+#[cfg(feature = "cluster")]
 mod unprotect;
+#[cfg(feature = "cluster")]
 mod update;
+#[cfg(feature = "cluster")]
 mod versions;
+#[cfg(feature = "cluster")]
 mod vms;
 mod volume;
 
@@ -129,7 +152,9 @@ enum Command {
     Run(run::RunArgs),
     Record(record::RecordArgs),
     Replay(replay::ReplayArgs),
+    #[cfg(feature = "cluster")]
     Debug(debug::DebugArgs),
+    #[cfg(feature = "cluster")]
     Log(log::LogArgs),
     Primary(primary::PrimaryArgs),
     Backup(backup::BackupArgs),
@@ -140,39 +165,59 @@ enum Command {
     #[cfg(feature = "store")]
     Store(store::StoreArgs),
     Volume(volume::VolumeArgs),
+    #[cfg(feature = "cluster")]
     Network(network::NetworkArgs),
     #[cfg(feature = "cluster")]
     Cluster(membership::ClusterCommandArgs),
+    #[cfg(feature = "cluster")]
     Agent(agent::AgentArgs),
+    #[cfg(feature = "cluster")]
     Protect(protect::ProtectArgs),
+    #[cfg(feature = "cluster")]
     Update(update::UpdateArgs),
     #[cfg(feature = "cluster")]
     Compose(compose::ComposeArgs),
     #[cfg(feature = "cluster")]
     Snapshots(snapshots::SnapshotsArgs),
+    #[cfg(feature = "cluster")]
     Start(lifecycle::StartArgs),
+    #[cfg(feature = "cluster")]
     Restart(lifecycle::RestartArgs),
+    #[cfg(feature = "cluster")]
     Kill(lifecycle::KillArgs),
+    #[cfg(feature = "cluster")]
     Rm(lifecycle::RmArgs),
+    #[cfg(feature = "cluster")]
     Unprotect(unprotect::UnprotectArgs),
+    #[cfg(feature = "cluster")]
     Forget(forget::ForgetArgs),
+    #[cfg(feature = "cluster")]
     Place(place::PlaceArgs),
     Console(console::ConsoleArgs),
     Exec(exec::ExecArgs),
+    #[cfg(feature = "cluster")]
     Cp(cp::CpArgs),
     Forward(forward::ForwardArgs),
+    #[cfg(feature = "cluster")]
     Logs(logs::LogsArgs),
     Status(status::StatusArgs),
+    #[cfg(feature = "cluster")]
     Inspect(inspect::InspectArgs),
+    #[cfg(feature = "cluster")]
     Stats(stats::StatsArgs),
     Events(events::EventsArgs),
+    #[cfg(feature = "cluster")]
     Hosts(hosts::HostsArgs),
     #[command(visible_alias = "ps")]
+    #[cfg(feature = "cluster")]
     Vms(vms::VmsArgs),
+    #[cfg(feature = "cluster")]
     Df(df::DfArgs),
+    #[cfg(feature = "cluster")]
     Versions(versions::VersionsArgs),
     #[cfg(feature = "top")]
     Top(top::TopArgs),
+    #[cfg(feature = "cluster")]
     Register(register::RegisterArgs),
     Stop(stop::StopArgs),
     Pause(pause::PauseArgs),
@@ -181,18 +226,24 @@ enum Command {
     Switch(switch::SwitchArgs),
     Snapshot(snapshot::SnapshotArgs),
     Save(save::SaveArgs),
+    #[cfg(feature = "cluster")]
     Image(image::ImageArgs),
     /// The same as `image pull`
+    #[cfg(feature = "cluster")]
     Pull(image::PullArgs),
     /// The same as `image list`
+    #[cfg(feature = "cluster")]
     Images(image::ListArgs),
     #[cfg(feature = "tls")]
     Keys(keys::KeysArgs),
     #[cfg(feature = "bench")]
     Bench(bench::BenchArgs),
     Demo(demo::DemoArgs),
+    #[cfg(feature = "cluster")]
     Doctor(doctor::DoctorArgs),
+    #[cfg(feature = "cluster")]
     Completions(completions::CompletionsArgs),
+    #[cfg(feature = "cluster")]
     Man(man::ManArgs),
 }
 
@@ -201,10 +252,14 @@ impl Command {
         use Command::*;
         Ok(match self {
             Run(_) | Record(_) | Primary(_) | Backup(_) | Restore(_) | Demo(_) => Guests::Hosts,
+            #[cfg(feature = "cluster")]
             Agent(args) => Guests::Manages(args.data_directory(&args.host_name()?)),
-            Replay(_) | Debug(_) => Guests::Runs,
+            Replay(_) => Guests::Runs,
+            #[cfg(feature = "cluster")]
+            Debug(_) => Guests::Runs,
             #[cfg(feature = "bench")]
             Bench(_) => Guests::Runs,
+            #[cfg(feature = "cluster")]
             Doctor(_) => Guests::Checks,
             _ => Guests::Elsewhere,
         })
@@ -287,7 +342,9 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Run(args) => run::run(args),
         Command::Record(args) => record::record(args),
         Command::Replay(args) => replay::run(args),
+        #[cfg(feature = "cluster")]
         Command::Debug(args) => debug::run(args),
+        #[cfg(feature = "cluster")]
         Command::Log(args) => log::run(args).map(|()| ExitCode::SUCCESS),
         Command::Primary(args) => primary::run(args),
         Command::Backup(args) => backup::run(args),
@@ -298,38 +355,58 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         #[cfg(feature = "store")]
         Command::Store(args) => store::run(args),
         Command::Volume(args) => volume::run(args),
+        #[cfg(feature = "cluster")]
         Command::Network(args) => network::run(args),
         #[cfg(feature = "cluster")]
         Command::Cluster(args) => membership::run(args),
+        #[cfg(feature = "cluster")]
         Command::Agent(args) => agent::run(args),
+        #[cfg(feature = "cluster")]
         Command::Protect(args) => protect::run(args),
         #[cfg(feature = "cluster")]
         Command::Compose(args) => compose::run(args),
         #[cfg(feature = "cluster")]
         Command::Snapshots(args) => snapshots::run(args),
+        #[cfg(feature = "cluster")]
         Command::Start(args) => lifecycle::start(args),
+        #[cfg(feature = "cluster")]
         Command::Restart(args) => lifecycle::restart(args),
+        #[cfg(feature = "cluster")]
         Command::Kill(args) => lifecycle::kill(args),
+        #[cfg(feature = "cluster")]
         Command::Rm(args) => lifecycle::rm(args),
+        #[cfg(feature = "cluster")]
         Command::Unprotect(args) => unprotect::run(args),
+        #[cfg(feature = "cluster")]
         Command::Forget(args) => forget::run(args),
+        #[cfg(feature = "cluster")]
         Command::Place(args) => place::run(args),
         Command::Console(args) => console::run(args),
         Command::Exec(args) => exec::run(args),
+        #[cfg(feature = "cluster")]
         Command::Cp(args) => cp::run(args),
         Command::Forward(args) => forward::run(args),
         Command::Status(args) => status::run(args),
+        #[cfg(feature = "cluster")]
         Command::Inspect(args) => inspect::run(args),
+        #[cfg(feature = "cluster")]
         Command::Stats(args) => stats::run(args),
         Command::Events(args) => events::run(args),
+        #[cfg(feature = "cluster")]
         Command::Hosts(args) => hosts::run(args),
+        #[cfg(feature = "cluster")]
         Command::Vms(args) => vms::run(args),
+        #[cfg(feature = "cluster")]
         Command::Df(args) => df::run(args),
+        #[cfg(feature = "cluster")]
         Command::Versions(args) => versions::run(args),
         #[cfg(feature = "top")]
         Command::Top(args) => top::run(args),
+        #[cfg(feature = "cluster")]
         Command::Register(args) => register::run(args),
+        #[cfg(feature = "cluster")]
         Command::Logs(args) => logs::run(args),
+        #[cfg(feature = "cluster")]
         Command::Update(args) => update::run(args),
         Command::Stop(args) => stop::run(args),
         Command::Pause(args) => pause::run(args),
@@ -338,16 +415,22 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Switch(args) => switch::run(args),
         Command::Snapshot(args) => snapshot::run(args),
         Command::Save(args) => save::run(args),
+        #[cfg(feature = "cluster")]
         Command::Image(args) => image::run(args),
+        #[cfg(feature = "cluster")]
         Command::Pull(args) => image::pull(args).map(|()| ExitCode::SUCCESS),
+        #[cfg(feature = "cluster")]
         Command::Images(args) => image::list(args).map(|()| ExitCode::SUCCESS),
         #[cfg(feature = "tls")]
         Command::Keys(args) => keys::run(args),
         #[cfg(feature = "bench")]
         Command::Bench(args) => bench::run(args),
+        #[cfg(feature = "cluster")]
         Command::Doctor(args) => doctor::run(args),
         Command::Demo(args) => demo::run(args),
+        #[cfg(feature = "cluster")]
         Command::Completions(args) => completions::run(args),
+        #[cfg(feature = "cluster")]
         Command::Man(args) => man::run(args),
     };
     #[cfg(feature = "http")]

@@ -19,6 +19,7 @@ use lockstep_cluster::local_system::trials::{self, Trials};
 use lockstep_machine::machine::{Backend, vcpu};
 
 use self::attempt::{Fault, Miss, attempt};
+#[cfg(feature = "cluster")]
 pub(crate) use self::attempt::{ROUNDS, program};
 
 /// How long a recording or a replay may take. It takes less than a second on an idle host.
