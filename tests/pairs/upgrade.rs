@@ -20,9 +20,8 @@ use lockstep_testbed::pair::words;
 use lockstep_testbed::process::{Process, lockstep_at, program};
 use lockstep_testbed::site::{Machine, NAMES};
 use nix::sys::signal::{Signal, kill};
-use support::computers::{Computers, Layout};
 use support::console::Console;
-use support::linux::{busybox_image, compiled_image, postgres_image_by, postgres_program};
+use support::linux::{postgres_image_by, postgres_program};
 use support::net::tellers::{Tellers, audit, database};
 use support::{Random, count_from, eventually, seed};
 

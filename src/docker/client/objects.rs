@@ -140,6 +140,8 @@ struct NetworkSettings {
 pub struct Network {
     pub id: String,
     pub name: String,
+    #[serde(default)]
+    pub created: String,
     pub driver: String,
     #[serde(default, deserialize_with = "or_empty")]
     pub labels: BTreeMap<String, String>,

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::ensure;
+use chrono::DateTime;
 use lockstep_compose::PullPolicy;
 use lockstep_docker::client::Engine;
 use lockstep_docker::links::orders;
@@ -121,7 +122,9 @@ impl Plan<'_> {
             linking::unlink(&stack.managed, network, Some(host)).await?;
         }
         // It expects to find them as they were.
+        let names = replaced.clone();
         let connect = move |engine: &Engine| {
+            remove_duplicates(engine, &names)?;
             disconnected
                 .iter()
                 .try_for_each(|(network, id)| engine.order(&["network", "connect", network, id]).map(drop))
@@ -216,4 +219,18 @@ impl Plan<'_> {
         }
         Ok(())
     }
+}
+
+/// Keeps only the oldest network of each of these names. When Docker Compose fails to remove a network, it may still
+/// ask for the successor. Engines before 25 create that, and then find neither by its name.
+fn remove_duplicates(engine: &Engine, names: &BTreeSet<String>) -> anyhow::Result<()> {
+    let mut networks = engine.networks()?;
+    networks.sort_by_key(|network| DateTime::parse_from_rfc3339(&network.created).ok());
+    let mut seen = BTreeSet::new();
+    for network in networks.iter().filter(|network| names.contains(&network.name)) {
+        if !seen.insert(&network.name) {
+            engine.order(&["network", "rm", &network.id])?;
+        }
+    }
+    Ok(())
 }

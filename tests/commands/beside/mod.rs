@@ -248,6 +248,32 @@ fn edits_of_what_docker_runs_are_carried_out() {
 }
 
 #[test]
+fn a_network_is_replaced_although_docker_compose_has_left_a_second_one_of_its_name() {
+    let file = |label: &str| {
+        let services = format!("vault: {{{SERVER}}}, films: {{{SERVER}, {IN_DOCKER}}}");
+        format!("services: {{{services}}}\nnetworks: {{default: {{labels: [{label}]}}}}")
+    };
+    let shop = Shop::alone(&file("one"));
+    shop.run(UP);
+    shop.exec("vault", "echo vault >/data/name");
+    // Docker Compose sends this request in some runs, although it has failed to remove the old network.
+    let racing = r#"#!/bin/sh
+        ~/bin/docker "$@" && exit
+        [ "$1" != compose ] || curl -sSf --unix-socket /var/run/docker.sock -H 'Content-Type: application/json' \
+            -d '{"Name": "shop_default"}' http://localhost/networks/create >>/srv/created
+        exit 1"#;
+    shop.0
+        .start_typing("a", "mkdir /srv/bin; cat >/srv/bin/docker; chmod +x /srv/bin/docker", racing, true)
+        .ends()
+        .unwrap();
+    shop.write(&file("two"));
+    shop.run(&format!("PATH=/srv/bin:$PATH {UP}"));
+    shop.says("cat /srv/created", "Id");
+    shop.says("docker network inspect --format '{{.Labels}}' shop_default", "two");
+    assert_eq!(shop.exec("films", "wget -qO- vault/name"), "vault\n");
+}
+
+#[test]
 fn a_service_leaves_a_shared_vm_and_the_rest_follows() {
     let file = |first: &str| {
         format!(
