@@ -121,7 +121,7 @@ impl Plan<'_> {
         for network in &replaced {
             linking::unlink(&stack.managed, network, Some(host)).await?;
         }
-        // It expects to find them as they were.
+        // Docker Compose expects to find its containers in the networks as they were.
         let names = replaced.clone();
         let connect = move |engine: &Engine| {
             remove_duplicates(engine, &names)?;
