@@ -14,6 +14,7 @@
 //! ROOT/links                   the networks that each host links to Docker's (the same)
 //! ROOT/link-reports            what each of those hosts has observed, with its containers (the same)
 //! ROOT/in-docker               the services that each project has left to Docker (the same)
+//! ROOT/interrupted             the services that an `up` has stopped for another one, and not started yet (the same)
 //! ROOT/notices                 hashes of the messages that `compose up` does not repeat (the same)
 //! ROOT/known-hosts             the processor, release and labels that each member's agent had last (the same)
 //! ROOT/notifications           where notifications go (the same)
@@ -23,6 +24,7 @@
 //! ROOT/backup-source           the ID that marks this cluster's backups in a repository (the same)
 //! ROOT/snapshots               the snapshots of projects and VMs (the same)
 //! ROOT/snapshot-settings/NAME  the specifications in one of them (persistent; JSON)
+//! ROOT/project-locks/NAME      the command that changes a project (persistent; JSON), with `held` (ephemeral) below it
 //! ROOT/hosts/HOST              a host whose agent runs (ephemeral; a JSON record)
 //! ROOT/reservations/HOST       changes with every placement on a host, so that two agents cannot place there at once
 //!                              without noticing (persistent)
@@ -41,6 +43,7 @@
 //! | `table` | reads and changes a record with one row for each VM or volume |
 //! | `listings` | the labels, networks and ports of Compose's services |
 //! | `notifications` | the settings of `cluster notify` |
+//! | [`project_lock`] | lets one command at a time change a project |
 //! | [`publication`] | keeps a record in the ensemble while its process runs |
 //! | [`replica_entry`] | does so for a primary or a standby |
 
@@ -51,6 +54,7 @@ pub mod listings;
 pub mod notifications;
 pub mod paths;
 pub mod placement;
+pub mod project_lock;
 pub mod publication;
 pub mod replica_entry;
 pub mod table;
