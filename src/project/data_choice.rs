@@ -63,11 +63,11 @@ fn question(shown: &str, candidates: &[Candidate]) -> String {
 
 /// What the user's choices change.
 #[derive(Default)]
-pub(super) struct Decisions {
+pub(crate) struct Decisions {
     /// Volumes that the user has given to a directory.
     claims: Vec<(String, PathBuf)>,
     /// See [`Inventory::replace`].
-    renames: Vec<(Option<String>, String)>,
+    pub renames: Vec<(Option<String>, String)>,
     /// Volumes of other projects, in place of which this one reads the host's files.
     passed_over: Vec<String>,
     /// What is still to be chosen.
@@ -165,13 +165,22 @@ impl Decisions {
         Ok(decisions)
     }
 
-    pub(crate) async fn carry_out(self, stack: &Stack<'_>, inventory: &Inventory<'_>) -> anyhow::Result<()> {
+    pub fn is_empty(&self) -> bool {
+        self.claims.is_empty() && self.renames.is_empty() && self.passed_over.is_empty()
+    }
+
+    /// The present name of the volume that will be called `volume`. `None`: that name becomes free.
+    pub fn source_of<'a>(&'a self, volume: &'a str) -> Option<&'a str> {
+        self.renames.iter().find(|(_, new)| new == volume).map_or(Some(volume), |(old, _)| old.as_deref())
+    }
+
+    pub(crate) async fn carry_out(&self, stack: &Stack<'_>, inventory: &Inventory<'_>) -> anyhow::Result<()> {
         for volume in &self.passed_over {
             inventory.change(volume, |identity| _ = identity.readers.insert(stack.project.name.clone())).await?;
         }
         for (volume, path) in &self.claims {
             inventory.claim(volume, path).await?;
         }
-        if self.renames.is_empty() { Ok(()) } else { inventory.replace(self.renames).await }
+        if self.renames.is_empty() { Ok(()) } else { inventory.replace(self.renames.clone()).await }
     }
 }

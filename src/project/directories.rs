@@ -74,19 +74,28 @@ impl Directory<'_> {
         }
     }
 
-    /// Whether the volume is still to be filled. A blank one is what `up --no-start` of release 0.7 has left.
-    async fn needs_copy(&self, inventory: &Inventory<'_>) -> bool {
+    /// Whether the volume is still to be filled, if it gets the data of `source`. A blank one is what `up --no-start` of
+    /// release 0.7 has left.
+    async fn needs_copy(&self, inventory: &Inventory<'_>, source: Option<&str>) -> bool {
         let Directory { shown, volume, .. } = self;
-        if !inventory.has(volume) || !self.is_seed {
-            return !inventory.has(volume);
+        let Some(source) = source.filter(|source| inventory.has(source)) else { return true };
+        if !self.is_seed {
+            return false;
         }
-        let is_blank = is_blank(&inventory.known, volume).await;
+        let is_blank = is_blank(&inventory.known, source).await;
         is_blank
             .inspect_err(|error| note!("warning: cannot tell whether {shown} must fill `{volume}`: {error:#}"))
             .unwrap_or(false)
     }
 
-    fn warn_of_acl(&self, contents: &Contents) {
+    /// Warns of what a first copy of these contents lacks.
+    fn warn_of_copy(&self, contents: &Contents, inventory: &Inventory<'_>) {
+        for other in inventory.unmounted().filter(|_| !self.is_seed) {
+            note!(
+                "warning: a volume may have newer data than {}: `{other}` keeps a directory that no service mounts now",
+                self.shown
+            );
+        }
         if let Some(path) = contents.paths().map(|path| self.path.join(path)).find(|path| has_acl(path)) {
             note!("warning: the copy of {} drops access control lists, such as that of {}", self.shown, path.display());
         }
@@ -98,7 +107,6 @@ impl Directory<'_> {
         ensure!(!catalogue.nodes.is_empty(), "there are no storage nodes: start the agents with --store DIR");
         let (contents, scratch) = (self.contents().await?, volumes::data_directory("compose")?);
         let (fingerprint, bytes) = (contents.fingerprint, contents.bytes);
-        self.warn_of_acl(&contents);
         if bytes > 0 {
             note!("copying {} ({})", self.shown, HumanBytes(bytes));
         }
@@ -180,21 +188,107 @@ impl Stack<'_> {
         }
         Ok(())
     }
+}
 
-    /// Checks the room for all missing volumes before the first is made. Returns the storage nodes that lack it.
-    async fn plan_copies(&self, inventory: &Inventory<'_>, directories: &[&Directory<'_>]) -> anyhow::Result<Vec<u64>> {
-        let (mut names, mut copies) = (Vec::new(), Vec::new());
-        for directory @ Directory { shown, volume, .. } in directories {
-            let is_missing = directory.is_seed && matches!(directory.path.try_exists(), Ok(false));
-            ensure!(!is_missing, "{shown} does not exist, and `from` needs it to fill the new volume `{volume}`");
-            let contents = directory.contents().await.with_context(|| format!("cannot copy {shown} into a volume"))?;
-            names.push(format!("{shown} ({})", HumanBytes(contents.bytes)));
-            copies.push(contents);
+/// A directory whose volume is still to be made.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct DirectoryCopy {
+    pub volume: String,
+    /// The directory, as the user would write it.
+    pub shown: String,
+    pub bytes: u64,
+}
+
+/// What the directories of some services need before those start. Finding that out changes nothing.
+#[derive(Default)]
+pub(crate) struct Provision<'a> {
+    directories: Vec<Directory<'a>>,
+    pub decisions: Decisions,
+    pub copies: Vec<DirectoryCopy>,
+    /// The storage nodes that lack room for the copies.
+    full: Vec<u64>,
+}
+
+impl<'a> Provision<'a> {
+    /// Tells the user where the data of these services are, and fails if that is in doubt or they do not fit. A move
+    /// brings the volumes that are `arriving`.
+    pub async fn survey(
+        stack: &Stack<'a>,
+        (services, arriving): (&[&Service], &BTreeSet<String>),
+        choices: &[DataChoice],
+        notices: &mut Notices,
+    ) -> anyhow::Result<Self> {
+        let mut directories = Directory::of_services(stack.project, services.iter().copied());
+        let has_copies = services.iter().any(|service| copied_directories(service).next().is_some());
+        if directories.is_empty() && !has_copies && choices.is_empty() {
+            return Ok(Provision::default());
         }
-        let full = self.check_room_for_volumes(&inventory.catalogue, copies).await;
-        full.with_context(|| format!("cannot copy {}", names.join(", ")))
+        directories.retain(|directory| !arriving.contains(directory.volume));
+        let inventory = Inventory::take(stack).await?;
+        stack.check_unmounted_directories(&inventory.known, services).await?;
+        for directory in directories.iter().filter(|it| !it.is_seed && !inventory.has(it.volume)) {
+            stack.check_new_directory(&inventory.known, directory.path).await?;
+        }
+        let decisions = Decisions::make(stack, &inventory, (&directories, services), choices).await?;
+        let (mut copies, mut contents) = (Vec::<DirectoryCopy>::new(), Vec::new());
+        for directory @ Directory { shown, volume, is_seed, .. } in &directories {
+            // After this command has made the copy, the next one need not say that it makes none.
+            let is_news = notices.is_new(&if *is_seed { directory.describe_existing() } else { directory.describe() });
+            let source = decisions.source_of(volume);
+            // Two keys may name one volume.
+            if copies.iter().all(|other| other.volume != *volume) && directory.needs_copy(&inventory, source).await {
+                let is_missing = *is_seed && matches!(directory.path.try_exists(), Ok(false));
+                ensure!(!is_missing, "{shown} does not exist, and `from` needs it to fill the new volume `{volume}`");
+                let own = directory.contents().await.with_context(|| format!("cannot copy {shown} into a volume"))?;
+                directory.warn_of_copy(&own, &inventory);
+                copies.push(DirectoryCopy { volume: (*volume).into(), shown: shown.clone(), bytes: own.bytes });
+                contents.push(own);
+                continue;
+            }
+            if is_news {
+                note!("{}", directory.describe_existing());
+            }
+            if !is_seed && source == Some(volume) {
+                stack.warn_of_edits_in(&inventory, directory).await;
+            }
+        }
+        let names = Vec::from_iter(copies.iter().map(|copy| format!("{} ({})", copy.shown, HumanBytes(copy.bytes))));
+        let full = stack.check_room_for_volumes(&inventory.catalogue, contents).await;
+        let full = full.with_context(|| format!("cannot copy {}", names.join(", ")))?;
+        Ok(Provision { directories, decisions, copies, full })
     }
 
+    /// Carries the user's choices out, and records whose the existing volumes are.
+    pub async fn claim(&self, stack: &Stack<'_>) -> anyhow::Result<()> {
+        if self.directories.is_empty() && self.decisions.is_empty() {
+            return Ok(());
+        }
+        self.decisions.carry_out(stack, &Inventory::take(stack).await?).await?;
+        let inventory = Inventory::take(stack).await?;
+        for directory in self.directories.iter().filter(|it| !it.is_seed && inventory.has(it.volume)) {
+            inventory.claim(directory.volume, directory.path).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes one of the [`copies`](Self::copies).
+    pub async fn copy(&self, stack: &Stack<'_>, volume: &str) -> anyhow::Result<()> {
+        let directory = self.directories.iter().find(|it| it.volume == volume).context("no directory has it")?;
+        let (inventory, shown, copied_ns) = (Inventory::take(stack).await?, &directory.shown, wall_clock_ns());
+        let copied = directory.copy(stack, &inventory.known, &self.full).await;
+        if directory.is_seed {
+            copied.with_context(|| format!("cannot copy {shown} into the volume `{volume}`"))?;
+            note!("later files of {shown} will not appear in `{volume}`, and no command needs {shown} any more");
+            return Ok(());
+        }
+        copied.with_context(|| format!("cannot copy {shown} into a volume"))?;
+        note!("{}", directory.describe());
+        inventory.claim(volume, directory.path).await?;
+        inventory.change(volume, |identity| _ = identity.copied.insert(PathBuf::new(), copied_ns)).await
+    }
+}
+
+impl Stack<'_> {
     /// Creates the missing volumes for the directories of these services, and tells the user where their data are.
     pub(super) async fn provide_directories(
         &self,
@@ -202,62 +296,11 @@ impl Stack<'_> {
         choices: &[DataChoice],
         notices: &mut Notices,
     ) -> anyhow::Result<()> {
-        let services = Vec::from_iter(services);
-        let directories = Directory::of_services(self.project, services.iter().copied());
-        let copies = services.iter().any(|service| copied_directories(service).next().is_some());
-        if directories.is_empty() && !copies && choices.is_empty() {
-            return Ok(());
-        }
-        let before = Inventory::take(self).await?;
-        self.check_unmounted_directories(&before.known, &services).await?;
-        for directory in directories.iter().filter(|it| !it.is_seed && !before.has(it.volume)) {
-            self.check_new_directory(&before.known, directory.path).await?;
-        }
-        Decisions::make(self, &before, (&directories, &services), choices).await?.carry_out(self, &before).await?;
-        let inventory = Inventory::take(self).await?;
-        let mut missing = Vec::<&Directory>::new();
-        for directory in &directories {
-            // Two keys may name one volume.
-            if missing.iter().all(|other| other.volume != directory.volume) && directory.needs_copy(&inventory).await {
-                missing.push(directory);
-            }
-        }
-        let full = self.plan_copies(&inventory, &missing).await?;
-        for directory @ Directory { shown, volume, .. } in &directories {
-            if directory.is_seed {
-                // After this command has made the copy, the next one need not say that it makes none.
-                let is_news = notices.is_new(&directory.describe_existing());
-                if missing.iter().any(|it| std::ptr::eq(*it, directory)) {
-                    let copied = directory.copy(self, &inventory.known, &full).await;
-                    copied.with_context(|| format!("cannot copy {shown} into the volume `{volume}`"))?;
-                    note!(
-                        "later files of {shown} will not appear in `{volume}`, and no command needs {shown} any more"
-                    );
-                } else if is_news {
-                    note!("{}", directory.describe_existing());
-                }
-                continue;
-            }
-            let is_news = notices.is_new(&directory.describe());
-            if inventory.has(volume) {
-                if is_news {
-                    note!("{}", directory.describe_existing());
-                }
-                inventory.claim(volume, directory.path).await?;
-                self.warn_of_edits_in(&inventory, directory).await;
-            } else {
-                let copied_ns = wall_clock_ns();
-                let copied = directory.copy(self, &inventory.known, &full).await;
-                copied.with_context(|| format!("cannot copy {shown} into a volume"))?;
-                note!("{}", directory.describe());
-                inventory.claim(volume, directory.path).await?;
-                inventory.change(volume, |identity| _ = identity.copied.insert(PathBuf::new(), copied_ns)).await?;
-                for other in inventory.unmounted() {
-                    note!(
-                        "warning: a volume may have newer data than {shown}: `{other}` keeps a directory that no service mounts now"
-                    );
-                }
-            }
+        let provision =
+            Provision::survey(self, (&Vec::from_iter(services), &BTreeSet::new()), choices, notices).await?;
+        provision.claim(self).await?;
+        for copy in &provision.copies {
+            provision.copy(self, &copy.volume).await?;
         }
         Ok(())
     }

@@ -158,16 +158,14 @@ pub fn directory(vm: &str, sessions: Arc<Sessions>) -> Directory {
     })
 }
 
-/// Gives `spec` the address that its VM has by the `known` specification, if it joins no further network. Such a write
-/// needs no [`Reading`], so the services of a project do not overtake each other. Returns whether that is so.
+/// Gives `spec` the address that its VM has by the `known` specification. Returns whether it joins no further network.
+/// Such a write needs no [`Reading`], so the services of a project do not overtake each other.
 pub(super) fn readmit(known: &VmSpec, spec: &mut VmSpec) -> bool {
     let all = (membership_of(spec), membership_of(&known.at_next_boot()), memberships(known).next());
     let (Some(mut wanted), Some(next), Some(first)) = all else { return false };
     let is_member = wanted.networks.keys().all(|name| next.networks.contains_key(name));
-    if is_member {
-        wanted.address = first.address;
-        spec.net = Some(Card::member(wanted));
-    }
+    wanted.address = first.address;
+    spec.net = Some(Card::member(wanted));
     is_member
 }
 

@@ -6,7 +6,7 @@ use anyhow::{Context, bail, ensure};
 use lockstep_cluster::files;
 use lockstep_cluster::files::{Directory, image_name, images};
 use lockstep_cluster::scheduling::advice::warn_of_first_standby;
-use lockstep_cluster::scheduling::filter::{Fitting, Wanted};
+use lockstep_cluster::scheduling::filter::{Fitting, PlacementErrors, Wanted};
 use lockstep_cluster::scheduling::times::Times;
 use lockstep_cluster::state::View;
 use lockstep_image::roots::RootId;
@@ -16,9 +16,27 @@ use lockstep_spec::{Guest, VmSpec};
 
 use crate::roots::{copy_here, fetch};
 
+/// The hosts that the agents would choose for a VM.
+pub struct ChosenHosts {
+    /// The primary's.
+    pub primary: String,
+    /// The standby's, if the VM is to have one, or why no host can be that.
+    pub standby: Result<Option<String>, PlacementErrors>,
+}
+
 /// Checks whether there are suitable hosts, including those that the user has named, for a VM that does not run yet.
 /// `may_lack_standby`: its standby's host may come later.
 pub(super) fn check_hosts(view: &View, vm: &str, spec: &VmSpec, may_lack_standby: bool) -> anyhow::Result<()> {
+    if let Err(reasons) = choose_hosts(view, vm, spec, may_lack_standby)?.standby
+        && view.vms.get(vm).is_none_or(|vm| vm.last_winner().is_none())
+    {
+        warn_of_first_standby(vm, spec, &reasons);
+    }
+    Ok(())
+}
+
+/// Fails unless a host can run the VM, and another one be its standby. `may_lack_standby`: that may come later.
+pub fn choose_hosts(view: &View, vm: &str, spec: &VmSpec, may_lack_standby: bool) -> anyhow::Result<ChosenHosts> {
     // Failures with an earlier specification exclude no host.
     let mut view = view.clone();
     if let Some(vm) = view.vms.get_mut(vm) {
@@ -34,18 +52,13 @@ pub(super) fn check_hosts(view: &View, vm: &str, spec: &VmSpec, may_lack_standby
     }
     let primary = fitting.choose(&wanted(spec.standby.as_deref()), spec.primary.as_deref());
     let primary = primary.map_err(|reasons| anyhow::anyhow!("no host can run `{vm}`: {reasons}"))?;
-    if spec.standbys > 0
-        && let Err(reasons) = fitting.choose(&wanted(Some(&primary)), spec.standby.as_deref())
-    {
-        ensure!(
-            may_lack_standby,
-            "`{vm}` is updated only with a standby (--backups), and no host can be one: {reasons}"
-        );
-        if view.vms.get(vm).is_none_or(|vm| vm.last_winner().is_none()) {
-            warn_of_first_standby(vm, spec, &reasons);
+    let standby = (spec.standbys > 0).then(|| fitting.choose(&wanted(Some(&primary)), spec.standby.as_deref()));
+    match standby.transpose() {
+        Err(reasons) if !may_lack_standby => {
+            bail!("`{vm}` is updated only with a standby (--backups), and no host can be one: {reasons}")
         }
+        standby => Ok(ChosenHosts { primary, standby }),
     }
-    Ok(())
 }
 
 /// Fails if it is certain that the guest of `next` cannot boot. `running` shows what is known to work.

@@ -24,18 +24,29 @@ impl Request<'_> {
             let volume = newest.catalogue.volumes.get(name);
             let will_exist = volume.is_some() || self.mounts.named.iter().any(|named| named.name == *name);
             ensure!(will_exist || !self.is_update(), "there is no volume `{name}` (lockstep volume list)");
-            match (volume.and_then(owners::holder), owners::claimant(view, name, self.vm)) {
-                (Some(holder), _) if holder == self.vm => {}
-                (Some(holder), _) => bail!(
-                    "`{}` has the volume `{name}`: stop it first. If it has crashed: lockstep volume release {name}",
-                    holder.split('/').next().unwrap_or_default()
-                ),
-                (None, Some(other)) => bail!("`{other}` has the volume `{name}`, or boots with it: stop it first"),
-                (None, None) => {}
-            }
+            check_holder(view, self.vm, name, volume.and_then(owners::holder))?;
         }
         Ok(())
     }
+}
+
+/// Fails if a VM other than `vm` has this volume, or boots with it. `holder` is the one that the catalogue names.
+pub fn check_holder(view: &View, vm: &str, name: &str, holder: Option<&str>) -> anyhow::Result<()> {
+    match (holder, owners::claimant(view, name, vm)) {
+        (Some(holder), _) if holder == vm => Ok(()),
+        (Some(holder), _) => bail!(
+            "`{}` has the volume `{name}`: stop it first. If it has crashed: lockstep volume release {name}",
+            holder.split('/').next().unwrap_or_default()
+        ),
+        (None, Some(other)) => bail!("`{other}` has the volume `{name}`, or boots with it: stop it first"),
+        (None, None) => Ok(()),
+    }
+}
+
+/// Refuses the ports and addresses of other VMs, and what an agent is too old for.
+pub fn check_conflicts(view: &View, name: &str, spec: &VmSpec) -> anyhow::Result<()> {
+    check_network(view, name, spec)?;
+    check_releases(view, spec)
 }
 
 /// Refuses what an agent of an earlier release could not start.

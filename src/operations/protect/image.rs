@@ -14,32 +14,39 @@ use lockstep_spec::{Guest, Image, VmSpec};
 
 use super::{NamedRoot, Request, unchanged};
 
-/// Whether the cluster's state must be read again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Took {
-    NoTime,
-    Long,
-}
-
 impl Request<'_> {
     /// Sets the image of `spec`. It stays that of the `earlier` one, unless the request names an image or files.
-    pub(super) async fn choose_image(&self, view: &View, earlier: VmSpec, spec: &mut VmSpec) -> anyhow::Result<Took> {
-        let (images, images_before) = (spec.disk_images(), earlier.disk_images());
-        let Some(guest @ Guest { root: Some(_), .. }) = &mut spec.guest else { return Ok(Took::NoTime) };
-        if let Some(image) = self.sent.get() {
-            guest.image = Some(image.clone());
-            return Ok(Took::NoTime);
+    pub(super) async fn choose_image(&self, view: &View, earlier: VmSpec, spec: &mut VmSpec) -> anyhow::Result<()> {
+        if self.chosen.get().is_none()
+            && let Some(made) = self.make_image(view, earlier, spec).await?
+        {
+            _ = self.chosen.set(made);
         }
+        if let (Some(guest @ Guest { root: Some(_), .. }), Some((image, _))) = (&mut spec.guest, self.chosen.get()) {
+            guest.image = Some(image.clone());
+        }
+        Ok(())
+    }
+
+    /// The image that the hosts need for `spec`, and its file. `None`: they have it, or there is none.
+    async fn make_image(
+        &self,
+        view: &View,
+        earlier: VmSpec,
+        spec: &mut VmSpec,
+    ) -> anyhow::Result<Option<(Image, PathBuf)>> {
+        let (images, images_before) = (spec.disk_images(), earlier.disk_images());
+        let Some(guest @ Guest { root: Some(_), .. }) = &mut spec.guest else { return Ok(None) };
         if let Some(NamedRoot::Assembled(file)) = &self.root {
             let image = Image { id: RootId::of(file)?, origin: None, is_file: false };
-            return self.send_if_changed(view, [&earlier, spec], image, file).await;
+            return Ok(Some(unless_unchanged(view, [&earlier, spec], image, file).await));
         }
         let options = guest.options.clone();
         let program = &options.program;
         if program.kernel.is_some() {
-            let Some(NamedRoot::Kernel) = self.root else { return Ok(Took::NoTime) };
+            let Some(NamedRoot::Kernel) = self.root else { return Ok(None) };
             let file = program.pack_kernel(&guest.arguments, spec.memory_mib)?;
-            return self.send(view, Image { id: RootId::of(&file)?, origin: None, is_file: false }, &file).await;
+            return Ok(Some((Image { id: RootId::of(&file)?, origin: None, is_file: false }, file)));
         }
         let mounts = program.mounts()?;
         let covered = program.covered(images)?;
@@ -53,14 +60,14 @@ impl Request<'_> {
         let before = places(earlier.program(), images_before)?;
         let has_new_files = !self.mounts.host.is_empty() || places(program, images)? != before;
         if self.root.is_none() && !has_new_files {
-            return Ok(Took::NoTime);
+            return Ok(None);
         }
         let (mut file, origin) = self.base(guest)?;
         let is_file = origin.is_none() && mounts.host.is_empty();
         if is_file && !(file.is_file() && std::fs::File::open(&file).is_ok()) {
             // Only the hosts have it.
             guest.image = None;
-            return Ok(Took::NoTime);
+            return Ok(None);
         }
         if program.is_container || !is_file {
             let (_, files) = lockstep_machine::image::open(&file)?;
@@ -75,26 +82,8 @@ impl Request<'_> {
                 file = with_host_files(files, &mounts, &covered)?;
             }
         }
-        self.send_if_changed(view, [&earlier, spec], Image { id: RootId::of(&file)?, origin, is_file }, &file).await
-    }
-
-    /// Like [`send`](Self::send), but the first specification's image may do for the second.
-    async fn send_if_changed(
-        &self,
-        view: &View,
-        specs: [&VmSpec; 2],
-        image: Image,
-        file: &Path,
-    ) -> anyhow::Result<Took> {
-        let (image, file) = unchanged::earlier_image(view, specs, &image, file).await.unwrap_or((image, file.into()));
-        self.send(view, image, &file).await
-    }
-
-    /// Sends the image that the next attempt uses.
-    async fn send(&self, view: &View, image: Image, file: &Path) -> anyhow::Result<Took> {
-        send(view, self.vm, &image, file).await?;
-        let _ = self.sent.set(image);
-        Ok(Took::Long)
+        let image = Image { id: RootId::of(&file)?, origin, is_file };
+        Ok(Some(unless_unchanged(view, [&earlier, spec], image, &file).await))
     }
 
     /// The guest's root image without files of `-v`, and the container image that it is made of.
@@ -109,6 +98,11 @@ impl Request<'_> {
         let (pulled, file) = self.change.pull(&name)?;
         Ok((file, pulled.pinned().map(|name| name.to_string())))
     }
+}
+
+/// This image, unless that of the first specification does for the second.
+async fn unless_unchanged(view: &View, specs: [&VmSpec; 2], image: Image, file: &Path) -> (Image, PathBuf) {
+    unchanged::earlier_image(view, specs, &image, file).await.unwrap_or((image, file.into()))
 }
 
 /// Sends the image of a VM to the hosts, and shows the progress.

@@ -28,6 +28,8 @@ use lockstep_spec::mounts::Mounts;
 use lockstep_spec::root_files::warn_of_data_in_memory_for;
 use lockstep_spec::{Image, RestartPolicy, VmSpec};
 
+pub use self::bootable::{ChosenHosts, choose_hosts};
+pub use self::conflicts::{check_conflicts, check_holder};
 pub use self::defaults::is_too_small_for_logs;
 use self::found::Found;
 pub use self::image::send;
@@ -112,10 +114,31 @@ pub struct Request<'a> {
     pub primary: Option<&'a str>,
     /// The host of the standby.
     pub standby: Option<&'a str>,
-    /// The image that the hosts have got in an earlier attempt.
-    sent: OnceLock<Image>,
+    /// The root image with its file, from an earlier attempt or a preview.
+    chosen: OnceLock<(Image, PathBuf)>,
+    /// Set once the hosts have that.
+    sent: OnceLock<()>,
+    /// Whether a preview has printed the warnings.
+    is_previewed: bool,
     new_volumes: OnceLock<Vec<String>>,
     safeguard: Option<&'a dyn BeforeWrite>,
+}
+
+/// What a request would give its VM.
+#[derive(Clone, Debug)]
+pub struct Preview {
+    /// The specification from the next boot on. A VM that joins its first network has no address in it yet.
+    pub wanted: VmSpec,
+    /// The root image with its file, if the hosts may lack it.
+    image: Option<(Image, PathBuf)>,
+}
+
+impl Preview {
+    /// Gets the image to the hosts that lack it.
+    pub async fn send_image(&self, view: &View, vm: &str) -> anyhow::Result<()> {
+        let Some((image, file)) = &self.image else { return Ok(()) };
+        send(view, vm, image, file).await
+    }
 }
 
 impl<'a> Request<'a> {
@@ -134,7 +157,9 @@ impl<'a> Request<'a> {
             restart_policy,
             primary,
             standby,
+            chosen: OnceLock::new(),
             sent,
+            is_previewed: false,
             new_volumes,
             safeguard,
         }
@@ -148,6 +173,11 @@ impl<'a> Request<'a> {
     /// This request, with a snapshot before it lets a new image boot.
     pub fn guarded_by(self, safeguard: Option<&'a impl BeforeWrite>) -> Self {
         Request { safeguard: safeguard.map(|it| it as _), ..self }
+    }
+
+    /// This request, with the image of its preview. So the VM gets the files that the user was shown.
+    pub fn as_previewed(self, preview: &Preview) -> Self {
+        Request { chosen: preview.image.clone().map(OnceLock::from).unwrap_or_default(), is_previewed: true, ..self }
     }
 
     /// A request for a `change` that applies this amendment.
@@ -174,15 +204,31 @@ impl<'a> Request<'a> {
         matches!(self.mode, Mode::Update | Mode::Rollback)
     }
 
-    /// Whether a VM that runs with this specification would have to boot for the change. No record is written.
+    /// Whether a VM that runs with this specification would have to boot for the change. The cluster stays as it is.
     pub async fn needs_boot(&self, managed: &Managed, running: &VmSpec) -> anyhow::Result<bool> {
         let mut wanted = running.at_next_boot();
         self.change.apply(&mut wanted)?;
-        if wanted.membership().is_some() {
-            Reading::of(managed).await?.admit(self.vm, &mut wanted)?;
-        }
-        while self.choose_image(&*managed.view()?, running.at_next_boot(), &mut wanted).await? == image::Took::Long {}
+        readmit(running, &mut wanted);
+        self.choose_image(&*managed.view()?, running.at_next_boot(), &mut wanted).await?;
         Ok(running.until_boot_of(&wanted).next_boot.is_some())
+    }
+
+    /// Makes the image on this computer, and prints the request's warnings. The cluster stays as it is. Fails if a guest
+    /// that runs would stop for one that cannot boot.
+    pub async fn preview(&self, managed: &Managed) -> anyhow::Result<Preview> {
+        let view = managed.view()?;
+        let found = Found::of(&view, self.vm).await?;
+        let earlier = self.earlier(managed, &found)?;
+        let mut wanted = earlier.clone();
+        self.change.apply(&mut wanted)?;
+        found.running.iter().for_each(|running| _ = readmit(running, &mut wanted));
+        self.choose_image(&view, earlier, &mut wanted).await?;
+        check_length(self.vm, &wanted)?;
+        if self.is_update() {
+            modes::check_successor(&found, &wanted).await?;
+        }
+        self.warn(managed, &found, &wanted)?;
+        Ok(Preview { wanted, image: self.chosen.get().cloned() })
     }
 
     /// Fails if an agent is too old for a new VM with this change.
@@ -210,7 +256,7 @@ impl<'a> Request<'a> {
             Mode::Rollback => modes::rollback(&found, wanted, [self.primary, self.standby]).await?,
         };
         let spec = spec.with_gateway_label();
-        ensure!(spec.to_bytes().len() <= MAX_BYTES, "the specification of `{name}` is longer than {MAX_BYTES} bytes");
+        check_length(name, &spec)?;
         if let Some(safeguard) = self.safeguard {
             let wanted = spec.at_next_boot();
             // Such an image got its snapshot when it was named, and gets another from the command that boots it.
@@ -229,18 +275,6 @@ impl<'a> Request<'a> {
         let spec = (&spec, found.vm.spec.as_ref().map(|before| before.version));
         let placement = placement.as_ref().map(|new| (new, found.vm.placement.as_ref().map(|before| before.version)));
         Ok(managed.writer.specify_with(&view, name, spec, placement, networks).await?)
-    }
-
-    /// Refuses what other VMs have, and gets the image to the hosts, without writing a record. Returns the wanted
-    /// specification.
-    pub async fn rehearse(&self, managed: &Managed) -> anyhow::Result<VmSpec> {
-        let view = managed.view()?;
-        let earlier = self.earlier(managed, &Found::of(&view, self.vm).await?)?;
-        let mut wanted = earlier.clone();
-        self.change.apply(&mut wanted)?;
-        conflicts::check_network(&view, self.vm, &wanted)?;
-        conflicts::check_releases(&view, &wanted)?;
-        self.choose_image(&view, earlier, &mut wanted).await.map(|_| wanted)
     }
 
     /// The settings to which the change applies.
@@ -263,11 +297,7 @@ impl<'a> Request<'a> {
         let mut wanted = earlier.clone();
         self.change.apply(&mut wanted)?;
         found.by_hand.iter().try_for_each(|by_hand| by_hand.check(name, &wanted))?;
-        if running.is_none() && wanted.log.is_none() && defaults::lacks_hosts_for_a_log(view, &managed.arbiter) {
-            note!("fewer than three hosts run, so `{name}` gets no log: it ends if both its hosts are lost");
-        }
-        conflicts::check_network(view, name, &wanted)?;
-        conflicts::check_releases(view, &wanted)?;
+        check_conflicts(view, name, &wanted)?;
         let networks = match wanted.membership().is_some() {
             true if found.vm.spec.as_ref().is_some_and(|known| readmit(&known.is, &mut wanted)) => None,
             true => Some(Reading::of(managed).await?.admit(name, &mut wanted)?),
@@ -277,10 +307,27 @@ impl<'a> Request<'a> {
         if boots || running.is_none_or(|running| running.at_next_boot().disk != wanted.disk) {
             self.check_volumes(view, &wanted, &managed.arbiter).await?;
         }
-        if self.choose_image(view, earlier, &mut wanted).await? == image::Took::Long {
-            return Ok(None);
+        self.choose_image(view, earlier, &mut wanted).await?;
+        if let Some((image, file)) = self.chosen.get().filter(|_| self.sent.get().is_none()) {
+            send(view, name, image, file).await?;
+            _ = self.sent.set(());
+            // After a preview, the hosts have the image already, and only confirm that.
+            if !self.is_previewed {
+                return Ok(None);
+            }
         }
-        warn_of_data_in_memory_for(&wanted)?;
+        if !self.is_previewed {
+            self.warn(managed, found, &wanted)?;
+        }
+        Ok(Some((wanted, networks)))
+    }
+
+    fn warn(&self, managed: &Managed, found: &Found<'_>, wanted: &VmSpec) -> anyhow::Result<()> {
+        let (view, name, running) = (found.view, self.vm, found.running.as_ref());
+        if running.is_none() && wanted.log.is_none() && defaults::lacks_hosts_for_a_log(view, &managed.arbiter) {
+            note!("fewer than three hosts run, so `{name}` gets no log: it ends if both its hosts are lost");
+        }
+        warn_of_data_in_memory_for(wanted)?;
         // Compose names its own key.
         let is_new = running.is_none() && self.mode != Mode::Create;
         if is_new && wanted.log.is_none() && !wanted.restart && is_too_small_for_logs(view, &managed.arbiter) {
@@ -289,6 +336,11 @@ impl<'a> Request<'a> {
                  booted again: lockstep protect {name} --restart on-failure"
             );
         }
-        Ok(Some((wanted, networks)))
+        Ok(())
     }
+}
+
+fn check_length(name: &str, spec: &VmSpec) -> anyhow::Result<()> {
+    ensure!(spec.to_bytes().len() <= MAX_BYTES, "the specification of `{name}` is longer than {MAX_BYTES} bytes");
+    Ok(())
 }

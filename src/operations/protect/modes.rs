@@ -86,12 +86,18 @@ pub(super) async fn update(
     let anywhere = VmSpec { primary: primary.map(String::from), standby: standby.map(String::from), ..wanted.clone() };
     let lacks_standby = running.standbys > 0 && found.vm.condition() == Condition::Unprotected;
     bootable::check_hosts(found.view, name, &anywhere, !stops || lacks_standby)?;
-    if stops {
-        let checked = bootable::check_guest(found.view, running, &wanted).await;
-        // As text, so that the exit status is that of a failed update and not `run`'s for a missing program.
-        checked.map_err(|why| anyhow!("`{name}` runs on unchanged, because the new version cannot boot: {why:#}"))?;
-    }
+    check_successor(found, &wanted).await?;
     next_boot(found, wanted)
+}
+
+/// Fails if the guest that runs would stop for one that cannot boot.
+pub(super) async fn check_successor(found: &Found<'_>, wanted: &VmSpec) -> anyhow::Result<()> {
+    let Some(running) = found.running.as_ref().filter(|_| found.runs && found.needs_boot_for(wanted)) else {
+        return Ok(());
+    };
+    let checked = bootable::check_guest(found.view, running, wanted).await;
+    // As text, so that the exit status is that of a failed update and not `run`'s for a missing program.
+    checked.map_err(|why| anyhow!("`{}` runs on unchanged, because the new version cannot boot: {why:#}", found.name))
 }
 
 /// Like `update`, if the hosts still have the previous root image.

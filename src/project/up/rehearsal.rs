@@ -82,8 +82,9 @@ impl Plan<'_> {
         for settings in self.vms().filter(|settings| !view.vms.contains_key(&settings.vm)) {
             let (request, vm) = (settings.request(Mode::Create)?, &settings.vm);
             let spec = request
-                .rehearse(&stack.managed)
+                .preview(&stack.managed)
                 .await
+                .map(|preview| preview.wanted)
                 .with_context(|| format!("service `{}`", settings.service.name))?;
             let used_mib = self.members(vm).filter_map(|it| in_use.memory.get(it)).sum::<u64>().div_ceil(1 << 20);
             ensure!(
