@@ -90,6 +90,8 @@ struct Inner {
     /// The console port that the other host has named.
     reported_peer: Option<String>,
     health: Option<Health>,
+    /// Whether the guest's only program has a health check. The containers of a pod have their own.
+    has_health_check: bool,
     services: Services,
     /// Empty unless the guest is a pod.
     container_names: Vec<String>,
@@ -126,6 +128,7 @@ impl ConsoleBuffer {
                 relay: Relay::default(),
                 reported_peer: None,
                 health: None,
+                has_health_check: false,
                 services: Services::default(),
                 container_names: Vec::new(),
                 guest_memory: None,
@@ -325,6 +328,8 @@ impl ConsoleBuffer {
         let mut inner = self.lock();
         (inner.takes_eof, inner.takes_exec) = (has("eof=1"), has("exec=1"));
         inner.container_names = super::archive::containers(&boot.command_line);
+        let mut own = boot.command_line.split(' ').take_while(|word| !["--", "container"].contains(word));
+        inner.has_health_check = own.any(|word| word.starts_with("health_times="));
         inner.is_stock = stock::is_stock(boot);
         inner.kernel = Some(Kernel::of(&boot.image));
     }

@@ -100,9 +100,11 @@ impl ConsoleBuffer {
         self.changed.notify_waiters();
     }
 
-    /// The result of the guest's health check, if it has one.
+    /// The result of the guest's health check, if it has one. The kernel shows the check only once it has loaded the
+    /// program, and until then, the guest must not pass for one without a check.
     pub fn health(&self) -> Option<Health> {
-        self.lock().health
+        let inner = self.lock();
+        inner.health.or(inner.has_health_check.then_some(Health::Starting))
     }
 
     pub(crate) fn with_services<T>(&self, with: impl FnOnce(&mut Services) -> T) -> T {

@@ -105,3 +105,29 @@ fn a_replay_may_leave_once_live_and_what_follows_is_held() {
     console.set_protection(Protection::Unprotected);
     assert_eq!(console.console_status().held_bytes, 0);
 }
+
+#[test]
+fn a_health_check_is_starting_before_the_kernel_shows_it() {
+    let console = |command_line: &str| {
+        let console = ConsoleBuffer::new("v", "h", 100);
+        console.configure(&Boot {
+            name: "v".into(),
+            memory_bytes: 64 << 20,
+            command_line: command_line.into(),
+            boot_time_ns: 0,
+            net: None,
+            disk: None,
+            root: None,
+            cpuid: Vec::new(),
+            image: Vec::new(),
+        });
+        console
+    };
+    let checked = console("exec=1 health=true health_times=1,1,0,1,3 -- sleep");
+    assert_eq!(checked.health(), Some(Health::Starting));
+    checked.set_health(Some(Health::Healthy));
+    assert_eq!(checked.health(), Some(Health::Healthy));
+    for other in ["exec=1 -- echo health_times=1", "exec=1 container name=db health=true health_times=1,1,0,1,3 --"] {
+        assert_eq!(console(other).health(), None, "{other}");
+    }
+}
