@@ -112,7 +112,10 @@ impl Stack<'_> {
     /// Starts the VMs that the `named` services have, or those of all services.
     pub(super) async fn start_vms(&self, named: &[String], with_dependencies: bool) -> anyhow::Result<()> {
         self.settle_move().await?;
-        let order = self.project.start_order(named, with_dependencies)?;
+        // Without the files, only the VMs know the services' names.
+        let known =
+            if self.project.whole().services.is_empty() && self.project.disabled.is_empty() { &[] } else { named };
+        let order = self.project.start_order(known, with_dependencies)?;
         let names: Vec<String> = order.iter().map(|service| service.name.clone()).collect();
         let vms = if self.project.services.is_empty() { self.vms(named)? } else { self.vms(&names)? };
         named.iter().try_for_each(|service| self.vm_of(service).map(drop))?;
