@@ -6,6 +6,7 @@ use lockstep_cluster::state::Vm;
 use lockstep_cluster::state::replica_status::status_of;
 use lockstep_hypervisor::status::services::ServiceStatus;
 use lockstep_hypervisor::status::{GuestState, Health};
+use serde::Serialize;
 
 use super::finding::{Finding, Problem, Severity, Subject};
 use super::observation::Observation;
@@ -13,7 +14,8 @@ use super::services;
 use super::vms::{VmHealth, VmState};
 
 /// Whether a service works, the worst first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub(super) enum Availability {
     /// The application has crashed, or fails its health check.
     Failing,
@@ -27,7 +29,7 @@ pub(super) enum Availability {
     Stopped,
 }
 
-/// The services of a VM, by name.
+/// The services of a VM, by name. Those of a shared VM are in the order of its containers.
 pub(super) fn of_vm(
     seen: &Observation,
     findings: &[Finding],
@@ -50,7 +52,7 @@ pub(super) fn of_vm(
         };
         match seen.services.get(name).into_iter().flatten().find(|status| status.name == *container) {
             Some(status) if status.is_running => whole.min(of_check(status.health)),
-            Some(status) if services::problem(status).is_some() => Availability::Failing,
+            Some(status) if services::has_failed(status) => Availability::Failing,
             Some(ServiceStatus { end: Some(_), .. }) => Availability::Stopped,
             _ if !is_wanted || whole == Availability::Stopped => Availability::Stopped,
             _ if findings.iter().any(is_left_down) => Availability::Down,

@@ -130,7 +130,7 @@ pub enum Problem {
     /// The machine on which this command runs lacks its address or its data.
     CannotTakePart { reason: String },
     /// One of the services that share the VM should run, and does not.
-    ServiceDown { service: String, end: String, is_restarting: bool },
+    ServiceDown { project: String, service: String, end: String, is_restarting: bool },
     /// The host that runs the VM has no link to the VM's clients.
     RunnerCutOff { host: String },
     /// The guest's memory, or its file system on a volume, is about to run out.
@@ -371,9 +371,9 @@ impl fmt::Display for Problem {
             ServiceFails { service, error } => {
                 write!(f, "its {} has ended. Its last message: {error}", name_of(*service))
             }
-            ServiceDown { service, end, is_restarting } => {
+            ServiceDown { project, service, end, is_restarting } => {
                 let state = if *is_restarting { "is restarting" } else { "is down" };
-                write!(f, "its service `{service}` {state}. It has {end} (lockstep compose logs {service})")
+                write!(f, "its service `{service}` {state}. It has {end} (lockstep compose -p {project} logs {service})")
             }
             ServiceLeftDown { project, service } => write!(
                 f,

@@ -4,11 +4,11 @@ use lockstep_cluster::local_system::report::DiskFault;
 use serde::Serialize;
 
 use super::availability::{self, Availability};
+use super::brief;
 use super::finding::{Finding, Problem, Severity, Subject, sick_disk, way_to_majority};
 use super::observation::Observation;
 use super::remedy::{quoted, remedy};
 use super::vms::VmHealth;
-use super::{brief, services};
 
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -46,7 +46,7 @@ impl Headline {
         let troubles = findings.iter().filter(|finding| finding.severity() > Severity::Notice);
         let severity = troubles.clone().map(Finding::severity).max();
         let lead = troubles.min_by_key(|it| (!(blames_application && is_of_application(it, vms)), depth(it)));
-        let (cause, step) = lead.map(|lead| explain(seen, vms, lead)).unzip();
+        let (cause, step) = lead.map(|lead| explain(vms, lead)).unzip();
         let is_detail = |finding: &&Finding| {
             Some(*finding) != lead
                 && !matches!(finding.problem, Problem::LossNotSurvived { .. })
@@ -122,7 +122,7 @@ fn depth(finding: &Finding) -> u8 {
 }
 
 /// A finding as a cause and a step. A text that may end in a command has no full stop.
-fn explain(seen: &Observation, vms: &Vms, finding: &Finding) -> (String, Option<String>) {
+fn explain(vms: &Vms, finding: &Finding) -> (String, Option<String>) {
     use Problem::*;
     let see_logs = |command: String| format!("The application has failed, not the cluster. See why: {command}");
     let (cause, step) = match (&finding.problem, &finding.subject) {
@@ -145,8 +145,7 @@ fn explain(seen: &Observation, vms: &Vms, finding: &Finding) -> (String, Option<
             format!("VM {vm}: it is unhealthy: its health check fails."),
             see_logs(format!("lockstep logs {}", quoted(vm))),
         ),
-        (ServiceDown { service, .. }, Subject::Vm(vm)) => {
-            let project = seen.view.vms.get(vm).and_then(services::project).unwrap_or_default();
+        (ServiceDown { project, service, .. }, _) => {
             (finding.to_string(), see_logs(format!("lockstep compose -p {project} logs {service}")))
         }
         (NotRunning { .. }, Subject::Vm(vm)) if is_of_application(finding, vms) => {

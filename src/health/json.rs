@@ -6,10 +6,11 @@ use lockstep_cluster::state::replica_status::{Figures, lag, status_of};
 use lockstep_cluster::state::{HostView, View, Vm};
 use lockstep_hypervisor::host::events::Event;
 use lockstep_spec::VmSpec;
+use lockstep_spec::program::Container;
 use serde_json::{Value, json};
 
 use super::summary::Summary;
-use super::{Assessment, Observation, Subject};
+use super::{Assessment, Observation, Subject, availability};
 
 /// A host, for programs.
 pub fn host_json(name: &str, host: &HostView) -> Value {
@@ -32,9 +33,27 @@ pub fn assessed_vm_json(seen: &Observation, health: &Assessment, name: &str) -> 
     json["verifies_outputs"] = json!(seen.pairs.get(name).map(|pair| pair.verifies_outputs));
     json["project"] = json!(super::services::project(&seen.view.vms[name]));
     json["stopped"] = json!(vm.is_stopped);
+    json["paused"] = json!(vm.is_paused);
+    json["shared"] = json!(!seen.view.vms[name].program().containers.is_empty());
+    json["services"] = services_json(seen, health, name);
     json["if_lost"] = json!(vm.if_lost);
     json["findings"] = json!(health.about(Subject::Vm(name.into())).collect::<Vec<_>>());
     json
+}
+
+/// The services of a VM. A VM that no services share is its own.
+fn services_json(seen: &Observation, health: &Assessment, name: &str) -> Value {
+    let (program, shown) = (seen.view.vms[name].program(), seen.services.get(name));
+    let states = availability::of_vm(seen, &health.findings, (&name.to_owned(), &health.vms[name]));
+    let mut states = states.into_iter().map(|(_, state)| state);
+    if program.containers.is_empty() {
+        return json!([{ "name": program.own_service().map_or(name, |it| &it.name), "state": states.next() }]);
+    }
+    let service = |(container, state): (&Container, _)| {
+        let status = shown.into_iter().flatten().find(|status| status.name == container.name);
+        json!({ "name": container.name, "state": state, "image": container.image, "status": status })
+    };
+    program.containers.iter().zip(states).map(service).collect()
 }
 
 /// A VM's records and figures, for programs.

@@ -25,10 +25,20 @@ pub(super) async fn ask(view: &View, figures: &Figures, timeout: Duration) -> BT
     futures_util::future::join_all(Vec::from_iter(questions)).await.into_iter().flatten().collect()
 }
 
-/// A service should run unless it was stopped or has done its job, like a VM.
-pub(super) fn problem(status: &ServiceStatus) -> Option<Problem> {
-    let end = status.end.clone().filter(|_| status.has_crashed || status.is_restarting)?;
-    Some(Problem::ServiceDown { service: status.name.clone(), end, is_restarting: status.is_restarting })
+/// Whether a service should run, and does not. It should unless it was stopped or has done its job, like a VM.
+pub(super) fn has_failed(status: &ServiceStatus) -> bool {
+    status.end.is_some() && (status.has_crashed || status.is_restarting)
+}
+
+/// The services of a shared VM that have failed.
+pub(super) fn failures(vm: &Vm, shown: &[ServiceStatus]) -> Vec<Problem> {
+    let problem = |status: &ServiceStatus| Problem::ServiceDown {
+        project: project(vm).unwrap_or_default(),
+        service: status.name.clone(),
+        end: status.end.clone().unwrap_or_default(),
+        is_restarting: status.is_restarting,
+    };
+    shown.iter().filter(|status| has_failed(status)).map(problem).collect()
 }
 
 /// The services that the last boot has left down.

@@ -685,6 +685,15 @@ fn services_that_share_a_vm_are_counted_singly() {
     let said = headline(&seen);
     assert_eq!(said.text, "1 of 2 services is up. Down: shop-web. 1 more is stopped.");
     assert!(said.step.unwrap().ends_with("lockstep compose -p shop logs web"));
+
+    let states = |seen: &Observation| {
+        let vm = json::assessed_vm_json(seen, &assess(seen), "db");
+        let services = vm["services"].as_array().unwrap().iter();
+        json!([vm["paused"], Vec::from_iter(services.map(|it| [&it["name"], &it["state"]]))])
+    };
+    assert_eq!(states(&seen), json!([false, [["db", "up"], ["web", "failing"], ["job", "stopped"]]]));
+    status(&mut seen, "a").guest = GuestState::Paused;
+    assert_eq!(states(&seen), json!([true, [["db", "down"], ["web", "failing"], ["job", "stopped"]]]));
 }
 
 #[test]

@@ -75,6 +75,8 @@ pub struct VmHealth {
     pub state: VmState,
     /// Whether the VM is down on purpose: it was stopped, or has ended successfully.
     pub is_stopped: bool,
+    /// Whether an operator has paused the VM. Its state says only how it is protected.
+    pub is_paused: bool,
     /// What would keep it from working if the host that runs it were lost now.
     pub if_lost: Vec<Harm>,
     /// Whether each of Compose's services in it runs and passes its health check.
@@ -231,7 +233,7 @@ impl Case<'_> {
         problems
             .extend(status.filter(|it| it.health == Some(Health::Unhealthy)).map(|_| Problem::Unhealthy { vm: vm() }));
         problems.extend(self.seen.address_faults.get(self.name).cloned().map(Problem::LanAddress));
-        problems.extend(self.services().iter().filter_map(services::problem));
+        problems.extend(services::failures(self.vm, self.services()));
         problems.extend(services::left_down(self.vm, self.services()));
         let free_inodes = |volume: &str| Some(self.seen.inodes.get(self.name)?.get(volume)?.free);
         let volumes = disk.into_iter().flat_map(|disk| &disk.volumes);
@@ -348,6 +350,7 @@ impl Case<'_> {
         let memory = self.seen.memories.get(self.name).cloned();
         let inodes = self.seen.inodes.get(self.name).cloned().unwrap_or_default();
         let is_stopped = runner.is_none() && self.is_stopped();
-        VmHealth { state, is_stopped, if_lost, services, memory, inodes, has_failed }
+        let is_paused = has(|it| matches!(it, Problem::Paused { .. }));
+        VmHealth { state, is_stopped, is_paused, if_lost, services, memory, inodes, has_failed }
     }
 }

@@ -9,9 +9,11 @@
 //! | [`protect`] | lets the agents manage a VM, or changes its specification |
 //! | [`stop`] | stops a VM |
 //! | `unsaved` | warns of the files that it loses then |
+//! | [`pod`] | starts and stops one of the services that share a VM |
 //! | `services` | starts the services of a shared VM again after a boot |
 //! | [`update`] | boots it again with a new image or setting |
 //! | [`lifecycle`] | the steps that start and remove it |
+//! | [`requests`] | starts and stops VMs and services for the web page |
 //! | [`console_output`] | reads its output from its console |
 //! | [`logs`] | merges its output from the files of all agents |
 //! | `lone` | the agent of a machine that is in no cluster |
@@ -28,7 +30,9 @@ pub mod logs;
 pub mod lone;
 pub mod networks;
 pub mod orders;
+pub mod pod;
 pub mod protect;
+pub mod requests;
 pub mod roots;
 pub mod services;
 pub mod stop;

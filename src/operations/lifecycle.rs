@@ -5,20 +5,16 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::records::table::stop_timeouts;
 use lockstep_cluster::state::Vm;
-use lockstep_hypervisor::process::runtime;
 use lockstep_image::reference::Reference;
 use lockstep_image::store::Pulled;
 use lockstep_spec::VmSpec;
 use lockstep_store::catalogue::Known;
-use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::orders::{Managed, Until};
+use super::orders::Managed;
 use super::protect::{Change, Mode, Request};
-use super::services::Interrupted;
 use super::stop::{END_RECORD_TIMEOUT, lacks_recorded_end};
 use super::update::stop_quietly;
 
@@ -48,49 +44,6 @@ pub async fn await_recorded_end(managed: &Managed, name: &str) -> anyhow::Result
     let decided = managed.until(&what, |view| (!view.vms.get(name).is_some_and(is_open)).then_some(()));
     // Without agents, the caller says what it sees.
     timeout(END_RECORD_TIMEOUT, decided).await.unwrap_or(Ok(()))
-}
-
-/// Starts a VM that has ended, for the page. Returns when the agents have the order. A thread then starts those of its
-/// services that a boot leaves down.
-pub async fn begin_start(arbiter: ArbiterUri, name: String) -> anyhow::Result<String> {
-    let (ordered, order) = oneshot::channel();
-    let work = move || {
-        let mut ordered = Some(ordered);
-        let mut answer = |result| ordered.take().map(|ordered| _ = ordered.send(result)).is_some();
-        let started = runtime().and_then(|runtime| {
-            runtime.block_on(async {
-                let mut managed = Managed::open(&arbiter).await?;
-                managed.is_quiet = true;
-                let before = order_plain_start(&managed, &name).await?;
-                answer(Ok(()));
-                let services = Interrupted::of(&before).await;
-                if !services.is_empty() {
-                    services.resume(&managed, &name, managed.wait(&name, &before, Until::AsSpecified).await?).await?;
-                }
-                Ok(())
-            })
-        });
-        if let Err(error) = started.map_err(|error| format!("{error:#}"))
-            && !answer(Err(error.clone()))
-        {
-            note!("{error}");
-        }
-    };
-    std::thread::Builder::new().name("start".into()).spawn(work).context("cannot start a thread")?;
-    order.await?.map_err(anyhow::Error::msg)?;
-    Ok("the VM is being started".into())
-}
-
-/// [`order_start`] for a VM that has ended, and whose boot needs no snapshot.
-async fn order_plain_start(managed: &Managed, name: &str) -> anyhow::Result<Vm> {
-    await_recorded_end(managed, name).await?;
-    ensure!(bootable(managed, name)?.has_ended(), "`{name}` has not ended");
-    let spec = managed.specified(name)?.0.is;
-    ensure!(
-        spec.has_same_image(&spec.at_next_boot()),
-        "`{name}` gets a new image, so its data is saved first. Use: lockstep start {name}"
-    );
-    order_start(managed, name).await
 }
 
 /// Lets the agents boot a VM if it has ended. Returns its state before that.

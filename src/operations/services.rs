@@ -6,11 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use lockstep_abi::exec::pod::{self, Phase, Status};
+use lockstep_abi::exec::pod::{Phase, START};
 use lockstep_abi::streams::Health;
+use lockstep_cluster::state::Vm;
 use lockstep_cluster::state::writer::Written;
-use lockstep_cluster::state::{Vm, consoles};
-use lockstep_hypervisor::console::exec::order::Order;
 use lockstep_hypervisor::output::print;
 use lockstep_hypervisor::output::wait::Wait;
 use lockstep_hypervisor::process::signalled;
@@ -20,14 +19,13 @@ use lockstep_spec::program::Container;
 use tokio::time::sleep;
 
 use super::orders::Managed;
+use super::pod::{ANSWER_TIMEOUT, POLL_INTERVAL, Pod, Status};
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// A VM that does not answer must still be stopped.
 const TIMEOUT_BEFORE_STOP: Duration = Duration::from_secs(3);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Whether a container is still on its way to a condition. This is the kernel's rule at a boot.
-fn is_awaited(status: &Status<String>, condition: &str) -> bool {
+fn is_awaited(status: &Status, condition: &str) -> bool {
     match condition {
         "completed" => !matches!(status.phase, Phase::Created | Phase::Exited),
         "healthy" => status.phase == Phase::Starting || status.health == Some(Health::Starting),
@@ -35,10 +33,10 @@ fn is_awaited(status: &Status<String>, condition: &str) -> bool {
     }
 }
 
-async fn order(managed: &Managed, vm: &str, verb: &str, container: &str) -> anyhow::Result<Vec<Status<String>>> {
-    let hosts = consoles::follow_registered(vm, &managed.arbiter).await?;
-    let answer = Order { verb, container, argument: 0 }.give(Some(vm), hosts, ANSWER_TIMEOUT).await?;
-    answer.lines().map(Status::parse).collect::<Option<_>>().context("its answer is not valid")
+/// The command that starts these services of a VM, in any folder.
+fn start_command(vm: &Vm, services: &str) -> String {
+    let project = vm.program().own_service().map(|it| format!(" -p {}", it.project)).unwrap_or_default();
+    format!("lockstep compose{project} start {services}")
 }
 
 /// Changes which containers start at a boot, for all guests of the record alike.
@@ -104,10 +102,8 @@ impl Interrupted {
         let was_stopped = vm.has_ended() && vm.placement.as_ref().is_some_and(|it| !it.is.has_crashed());
         if vm.replicas.is_empty() && !was_stopped {
             for Container { name, .. } in skipped.drain(..) {
-                note!(
-                    "`{name}` has no `restart` policy and may have done its job, so it stays down (lockstep compose \
-                     start {name})"
-                );
+                let command = start_command(vm, &name);
+                note!("`{name}` has no `restart` policy and may have done its job, so it stays down ({command})");
             }
         }
         Interrupted(skipped)
@@ -128,14 +124,15 @@ impl Interrupted {
             _ = signalled() => Err(anyhow::anyhow!("interrupted")),
         };
         let left = Vec::from_iter(self.0.iter().map(|container| &*container.name)).join(" ");
-        started.with_context(|| format!("`{vm}` runs, but not all its services (lockstep compose start {left})"))?;
+        let state = managed.view().ok().and_then(|view| view.vms.get(vm).cloned()).unwrap_or_default();
+        started.with_context(|| format!("`{vm}` runs, but not all its services ({})", start_command(&state, &left)))?;
         Ok(booted)
     }
 
     async fn start_in_order(&mut self, managed: &Managed, vm: &str) -> anyhow::Result<()> {
-        let mut wait = Wait::default();
+        let (mut wait, pod) = (Wait::default(), Pod { managed, vm });
         loop {
-            let all = order(managed, vm, pod::LIST, "").await?;
+            let all = pod.statuses().await?;
             // The VM may have other services now, or have been restored instead of booted.
             self.0.retain(|own| all.iter().any(|it| it.name == own.name && it.phase == Phase::Created));
             let Some(first) = self.0.first() else { return Ok(()) };
@@ -152,7 +149,7 @@ impl Interrupted {
                 continue;
             };
             let name = &self.0[index].name;
-            let all = order(managed, vm, pod::START, name).await?;
+            let all = pod.order(START, name, 0).await?;
             match all.iter().find(|it| it.name == *name && it.phase == Phase::Exited && it.exit_status != 0) {
                 Some(failed) => bail!("`{name}` has exited with status {}", failed.exit_status),
                 None => print(&format!("{vm}: `{name}` has started\n"))?,

@@ -1,44 +1,23 @@
-//! Starts, stops and asks for the containers of a pod. Its kernel carries the orders out, and its record only has which
-//! containers start if it boots again.
-
-mod old_guests;
+//! Boots the pods of a project, and reports on the starts of their containers.
 
 use std::fs::File;
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
-use lockstep_abi::exec::pod::{self, Phase};
+use anyhow::ensure;
+use lockstep_abi::exec::pod::Phase;
 use lockstep_cluster::local_system::invocation::COMPOSE;
-use lockstep_cluster::state::{Vm, consoles, safe_mode};
+use lockstep_cluster::state::safe_mode;
 use lockstep_compose::Project;
-use lockstep_hypervisor::console::exec::order::{Order, OrderError};
 use lockstep_hypervisor::files::create_private_directory;
 use lockstep_hypervisor::output::print;
-use lockstep_operations::orders::STARTED_AFTER;
+pub(super) use lockstep_operations::pod::{ANSWER_TIMEOUT, Status, conflict, containers, end, find, is_at_rest};
+use lockstep_operations::pod::{Pod, has_failed};
 use lockstep_operations::services;
 use lockstep_service::settings;
-use lockstep_spec::program::Container;
 use tokio::sync::OwnedMutexGuard;
-use tokio::time::Instant;
 
 use super::Stack;
-
-/// How long a guest may take to answer. It may be paused.
-pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
-/// The time between two polls at a container.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-pub(super) type Status = pod::Status<String>;
-
-/// The containers of the guest that runs, or else of the next one. A VM of one service has none.
-pub(super) fn containers(vm: &Vm) -> Vec<Container> {
-    if vm.stays_down() { vm.next_program() } else { vm.program() }.containers.clone()
-}
-
-pub(super) fn is_at_rest(status: &Status) -> bool {
-    matches!(status.phase, Phase::Created | Phase::Exited)
-}
 
 /// The file on which each `run` of this user in a VM holds a shared lock. The kernel does not list their containers.
 pub(super) fn run_lock(project: &Project, vm: &str) -> anyhow::Result<File> {
@@ -47,24 +26,11 @@ pub(super) fn run_lock(project: &Project, vm: &str) -> anyhow::Result<File> {
     Ok(File::create(directory.join(format!("{vm}.run")))?)
 }
 
-/// What is wrong if a container could not get a port.
-pub(super) fn conflict(status: &Status) -> Option<String> {
-    let (port, other) = status.conflict.as_ref()?;
-    Some(format!("`{}` and `{other}` share a VM, and both want port {port}", status.name))
-}
-
-/// How a container has ended.
-pub(super) fn end(status: &Status) -> String {
-    let why = conflict(status).map(|conflict| format!(": {conflict}")).unwrap_or_default();
-    format!("exited with status {}{why}", status.exit_status)
-}
-
-pub(super) fn find(mut all: Vec<Status>, vm: &str, service: &str) -> anyhow::Result<Status> {
-    let found = all.extract_if(.., |status| status.name == service).next();
-    found.with_context(|| format!("`{vm}` gets `{service}` at its next boot: {COMPOSE} up -d"))
-}
-
 impl Stack<'_> {
+    pub(super) fn pod<'a>(&'a self, vm: &'a str) -> Pod<'a> {
+        Pod { managed: &self.managed, vm }
+    }
+
     /// Waits until no other service of this command boots or stops the pod.
     pub(super) async fn turn(&self, vm: &str) -> OwnedMutexGuard<()> {
         let turn = self.turns.lock().unwrap_or_else(PoisonError::into_inner).entry(vm.into()).or_default().clone();
@@ -79,25 +45,15 @@ impl Stack<'_> {
         service: &str,
         argument: u64,
     ) -> anyhow::Result<Vec<Status>> {
-        let hosts = consoles::follow_registered(vm, self.arbiter()).await?;
-        let answer =
-            match (Order { verb: order, container: service, argument }).give(Some(vm), hosts, ANSWER_TIMEOUT).await {
-                Err(OrderError::Refused(text, status)) => return Err(old_guests::refusal(vm, order, &text, status)),
-                answer => answer.with_context(|| format!("`{vm}` does not answer"))?,
-            };
-        answer
-            .lines()
-            .map(Status::parse)
-            .collect::<Option<_>>()
-            .with_context(|| format!("the answer of `{vm}` is not valid"))
+        self.pod(vm).order(order, service, argument).await
     }
 
     pub(super) async fn statuses(&self, vm: &str) -> anyhow::Result<Vec<Status>> {
-        self.order(vm, pod::LIST, "", 0).await
+        self.pod(vm).statuses().await
     }
 
     pub(super) async fn status(&self, vm: &str, service: &str) -> anyhow::Result<Status> {
-        find(self.statuses(vm).await?, vm, service)
+        self.pod(vm).status(service).await
     }
 
     /// Changes which containers start at a boot.
@@ -118,16 +74,8 @@ impl Stack<'_> {
     /// Starts a container unless it runs, and returns whether it did. It may do its job at once, or crash until another
     /// service is ready.
     pub(super) async fn start_container(&self, vm: &str, service: &str) -> anyhow::Result<bool> {
-        self.mark(vm, |started| started.push(service.into())).await?;
-        if self.status(vm, service).await?.phase == Phase::Running {
-            return Ok(false);
-        }
-        let (mut status, since) = (find(self.order(vm, pod::START, service, 0).await?, vm, service)?, Instant::now());
-        while status.phase == Phase::Running && status.ends_in_a_row == 0 && since.elapsed() < STARTED_AFTER {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            status = self.status(vm, service).await?;
-        }
-        let has_failed = status.ends_in_a_row > 0 && status.exit_status != 0;
+        let Some(status) = self.pod(vm).start(service).await? else { return Ok(false) };
+        let has_failed = has_failed(&status);
         if has_failed && self.expects_exits {
             return Ok(true);
         }
@@ -147,6 +95,6 @@ impl Stack<'_> {
 
     /// Stops a container, and returns the states of all.
     pub(super) async fn stop_container(&self, vm: &str, service: &str, grace: Duration) -> anyhow::Result<Vec<Status>> {
-        self.order(vm, pod::STOP, service, grace.as_nanos().try_into().unwrap_or(u64::MAX)).await
+        self.pod(vm).stop(service, grace).await
     }
 }

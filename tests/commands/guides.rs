@@ -271,9 +271,6 @@ fn with_postgresql(models: &[u8]) -> (Site, Terminal) {
     for (host, model) in HOSTS.iter().zip(models) {
         site.computers.run(host, &format!("echo {model} >/etc/cpu-model"));
     }
-    for host in HOSTS.iter().filter(|_| std::env::var_os("LOCKSTEP_PICTURE").is_some()) {
-        site.computers.run(host, "echo 'http = \"7780\"' >/etc/lockstep/agent.toml");
-    }
     site.follows("recipes/postgresql");
     let session = site.lasting("psql").expect("the guide opens a session");
     (site, session)
@@ -333,11 +330,6 @@ fn survives_kills(models: &[u8], others: &[&str]) -> Site {
     let stored = format!("psql -h host-a -U postgres -Atc 'select count(*) from beats where n <= {seen}'");
     assert_eq!(site.computers.run("you", &stored).trim(), seen.to_string());
     assert!(site.computers.run("you", "lockstep events db").contains("took over from"));
-    if let Ok(picture) = std::env::var("LOCKSTEP_PICTURE") {
-        site.runs("lockstep cluster status", &["The cluster survives the loss of any one host."]);
-        let output = format!("--window-size=1180,912 --screenshot={picture}");
-        site.computers.within(HOSTS[0], || support::web::browse("127.0.0.1:7780/#db", &output));
-    }
     site
 }
 

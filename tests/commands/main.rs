@@ -53,4 +53,5 @@ mod test_tools;
 mod verdicts;
 mod versions;
 mod visitors;
+mod web_page;
 mod wordpress;

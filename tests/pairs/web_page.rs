@@ -52,15 +52,22 @@ fn a_browser_shows_what_happened_to_a_vm_also_after_its_host_has_died() {
     let places = titles.map(|title| page.find(title));
     assert!(places.is_sorted() && places[0].is_some(), "{places:?}\n{page}");
     assert!(
-        page.contains("<title>vm is up.<")
+        page.contains("<title>vm is up. · ")
             && page.contains(r#"vm is <span class="protected">"#)
             && page.contains("Timer ticks"),
         "{page}"
     );
 
-    let (status, answer) = ask(&sites[1], "POST /api/vms/vm/switch", &format!("Origin: http://{}\r\n", sites[1]));
+    let seen = json(&sites[1], "/api/cluster")["vms"][0]["etag"].clone();
+    let headers = format!("Origin: http://{}\r\nIf-Match: {}\r\n", sites[1], seen.as_str().unwrap());
+    let (status, answer) = ask(&sites[1], "POST /api/vms/vm/switch", &headers);
     assert_eq!(status, 200, "{answer}");
     pair.waits_for(0, "protected");
+    // What was decided before the roles have changed is not carried out.
+    for action in ["switch", "stop"] {
+        let (status, answer) = ask(&sites[1], &format!("POST /api/vms/vm/{action}"), &headers);
+        assert_eq!(status, 412, "{answer}");
+    }
     let (status, answer) = ask(&sites[1], "POST /api/vms/vm/stop", "");
     assert_eq!(status, 200, "{answer}");
     assert_eq!(pair.side_mut(0).ends().unwrap().code(), Some(0));
@@ -153,7 +160,7 @@ fn every_daemon_tells_how_it_is() {
         (vm["ended"].is_string() && vm["state"] == "down").then_some(())
     });
     let page = browse(&format!("{}/#web", sites[0]), "--dump-dom");
-    assert!(page.contains("<title>2 of 3 services are up. Down: broken.<"), "{page}");
+    assert!(page.contains("<title>2 of 3 services are up. Down: broken. · "), "{page}");
     assert!(page.contains(r#"1 of 3 VMs is <span class="down">down</span>, 1 is <span class="unp"#), "{page}");
     assert!(page.contains("<dd>The application has failed, not the cluster. See why: lockstep logs broken<"), "{page}");
     assert!(page.contains(r#"data-is="image">transcript<"#) && page.contains(r#"data-is="uptime">"#), "{page}");
@@ -169,7 +176,7 @@ fn every_daemon_tells_how_it_is() {
         is("stopped", true.into());
         if number == 0 {
             let page = browse(&format!("{site}/#alone"), "--dump-dom");
-            assert!(page.contains(r#"<button id="stop" hidden="">Stop</button><button id="start">"#), "{page}");
+            assert!(page.contains(r#"<button id="power" aria-disabled="false">Start<"#), "{page}");
         }
         let (status, answer) = post(site, "alone/start");
         assert_eq!(status, 200, "{answer}");

@@ -14,10 +14,12 @@
 //! | [`receiver`] | a receiver of such a cluster's notifications |
 //! | [`linux`] | root images of this host's programs |
 //! | [`registry`] | a registry, and container images like the official ones |
+//! | [`browser`] | Chromium, in which a test reads and clicks |
 //! | [`etcd`], [`qemu`], [`web`] | other programs that tests need |
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
 pub mod account;
+pub mod browser;
 pub mod checker;
 pub mod computers;
 pub mod console;

@@ -43,8 +43,7 @@ pub fn json(site: &str, path: &str) -> Value {
 pub fn browse(site: &str, output: &str) -> String {
     let profile = tempfile::tempdir().unwrap();
     let mut command = Command::new("chromium");
-    command.args(["--headless", "--no-sandbox", "--disable-gpu", "--hide-scrollbars", "--virtual-time-budget=4000"]);
-    command.arg(format!("--user-data-dir={}", profile.path().display()));
+    command.args(crate::browser::options(profile.path())).arg("--virtual-time-budget=4000");
     command.args(output.split(' ')).arg(format!("http://{site}"));
     Process::start("browser", command, None).unwrap().succeeds().unwrap()
 }

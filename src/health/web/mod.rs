@@ -2,13 +2,17 @@
 //!
 //! ```text
 //!  browser, scraper ──► server ──┬─► source    the VM of a replica, or the cluster: page, API
+//!                                ├─► output    the last lines of a VM or a service
+//!                                ├─► actions   switch, stop and start
 //!                                └─► Report    the daemon itself: /metrics, /health
 //! ```
 //!
 //! The server has a thread of its own. It asks the replicas at their console ports, as `lockstep status` does, so it
 //! takes no lock that a VM needs.
 
+mod actions;
 mod metrics;
+mod output;
 mod server;
 mod source;
 
@@ -16,11 +20,12 @@ use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
 use anyhow::Context;
+use hyper::StatusCode;
 use hyper::http::uri::Authority;
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_cluster::state::View;
 use lockstep_cluster::state::replica_status::{self, REPLICA_TIMEOUT};
 use lockstep_cluster::state::watcher::Following;
+use lockstep_cluster::state::{View, Vm};
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::status::{Role, Status};
@@ -32,6 +37,7 @@ pub use source::Source;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
+use self::output::Outputs;
 use self::server::Content;
 use self::source::{Data, Latest};
 
@@ -50,6 +56,23 @@ pub fn finish() {
     }
 }
 
+/// Why a request is refused.
+type Refused = (StatusCode, String);
+
+/// The error of a request that may succeed later.
+fn unavailable(error: String) -> Refused {
+    (StatusCode::SERVICE_UNAVAILABLE, error)
+}
+
+/// The VM that a request names. If that names a `service`, it must be among those that share the VM.
+fn find<'a>(view: &'a View, name: &str, service: Option<&str>) -> Result<&'a Vm, Refused> {
+    let vm = view.vms.get(name).ok_or_else(|| (StatusCode::NOT_FOUND, format!("there is no VM `{name}`")))?;
+    match service.filter(|service| vm.program().containers.iter().all(|it| it.name != *service)) {
+        Some(service) => Err((StatusCode::NOT_FOUND, format!("no service `{service}` shares the VM `{name}`"))),
+        None => Ok(vm),
+    }
+}
+
 /// What a daemon reports about itself.
 #[derive(Debug)]
 pub struct Report {
@@ -63,18 +86,26 @@ pub struct Report {
 pub type Reporter = Box<dyn Fn() -> AnyFuture<Report> + Send + Sync>;
 
 /// Serves this source and this report until the process ends. `address`: the listener's, as the user has written it.
-/// With an `arbiter`, it can start VMs.
+/// With an `arbiter`, it can start VMs. `host`: this host's name in the cluster, if the process has one.
 pub fn serve(
     listener: std::net::TcpListener,
     address: &str,
     source: Source,
     report: Reporter,
     arbiter: Option<ArbiterUri>,
+    host: Option<String>,
 ) -> anyhow::Result<()> {
     let name = address.parse::<Authority>().map(|address| address.host().to_owned()).unwrap_or_default();
-    let names = vec!["localhost".into(), nix::unistd::gethostname()?.to_string_lossy().into_owned(), name];
+    let hostname = nix::unistd::gethostname()?.to_string_lossy().into_owned();
     note!("web page at http://{}/", listener.local_addr()?);
-    let site = Arc::new(Content { data: Data::of(source), report, reported: Latest::default(), names, arbiter });
+    let site = Arc::new(Content {
+        data: Data::of(source, host.unwrap_or_else(|| hostname.clone())),
+        outputs: Outputs::default(),
+        report,
+        reported: Latest::default(),
+        names: vec!["localhost".into(), hostname, name],
+        arbiter,
+    });
     let runtime = runtime()?;
     let ((close, closing), (answering, answered)) = (oneshot::channel(), mpsc::channel());
     *SERVER.lock().unwrap_or_else(PoisonError::into_inner) = Some((close, answered));

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
-use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, HeaderMap, ORIGIN};
+use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, HeaderMap, IF_MATCH, ORIGIN};
 use hyper::http::uri::Authority;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -17,8 +17,6 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use lockstep_arbiter::names::unescape;
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_hypervisor::control::commands::Ports;
-use lockstep_operations::lifecycle;
 use lockstep_os::task;
 use lockstep_transport::accept::Acceptor;
 use serde_json::{Value, json};
@@ -26,8 +24,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
+use super::actions::Action;
+use super::output::Outputs;
 use super::source::{Data, Latest};
-use super::{Metrics, Report, Reporter, metrics};
+use super::{Metrics, Refused, Report, Reporter, metrics, unavailable};
 
 /// The most requests at a time.
 const REQUESTS: usize = 64;
@@ -53,6 +53,8 @@ const JSON: &str = "application/json";
 pub struct Content {
     /// The VMs and hosts.
     pub data: Data,
+    /// The output of VMs and services.
+    pub outputs: Outputs,
     /// Makes the daemon's report about itself.
     pub report: Reporter,
     /// The newest one: whether it is ready, and its metrics.
@@ -98,9 +100,6 @@ pub async fn serve(listener: TcpListener, site: Arc<Content>, mut closing: onesh
     let _ = places.acquire_many(REQUESTS as u32).await;
 }
 
-/// Why a request is refused.
-type Refused = (StatusCode, String);
-
 fn answer_with(status: StatusCode, kind: &str, body: impl Into<Bytes>) -> Answer {
     let answer = Response::builder()
         .status(status)
@@ -120,11 +119,6 @@ fn json_with(status: StatusCode, body: &Value) -> Answer {
     answer_with(status, JSON, body.to_string())
 }
 
-/// The error of a request that may succeed later.
-fn unavailable(error: String) -> Refused {
-    (StatusCode::SERVICE_UNAVAILABLE, error)
-}
-
 impl Content {
     async fn reported(&self) -> (Result<(), String>, Metrics) {
         let report = async {
@@ -138,9 +132,7 @@ impl Content {
 /// `may_act`: the client may change something, and read the VMs' output.
 async fn answer(site: &Content, request: &Request<Incoming>, may_act: bool) -> Answer {
     let answered = match check(request.method(), request.headers(), &site.names) {
-        Ok(()) if may_act || is_read(request.method()) => {
-            route(site, request.method(), request.uri().path(), may_act).await
-        }
+        Ok(()) if may_act || is_read(request.method()) => route(site, request, may_act).await,
         Ok(()) => Err((StatusCode::FORBIDDEN, NOT_HERE.into())),
         Err(refused) => Err(refused),
     };
@@ -172,9 +164,18 @@ fn check(method: &Method, headers: &HeaderMap, names: &[String]) -> Result<(), R
     Ok(())
 }
 
-async fn route(site: &Content, method: &Method, path: &str, may_act: bool) -> Result<Answer, Refused> {
+async fn route(site: &Content, request: &Request<Incoming>, may_act: bool) -> Result<Answer, Refused> {
+    let (method, path) = (request.method(), request.uri().path());
     let parts: Vec<String> = path.split('/').skip(1).map(unescape).collect();
-    let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
+    let mut parts: Vec<&str> = parts.iter().map(String::as_str).collect();
+    // A service of a shared VM has some of that VM's routes.
+    let service = match parts[..] {
+        ["api", "vms", _, "services", service, "logs" | "stop" | "start"] => {
+            parts.drain(3..5);
+            Some(service)
+        }
+        _ => None,
+    };
     let acts = matches!(parts[..], ["api", "vms", _, "switch" | "stop" | "start"]);
     let allowed = if acts { vec![Method::POST] } else { vec![Method::GET, Method::HEAD] };
     if !allowed.contains(method) {
@@ -184,12 +185,17 @@ async fn route(site: &Content, method: &Method, path: &str, may_act: bool) -> Re
         return Ok(answer);
     }
     let ok = StatusCode::OK;
-    let records = |mut records: Value| {
+    let records = |status, mut records: Value| {
         if !may_act {
             lockstep_ensemble::redact::guests_output(&mut records);
         }
-        json_with(ok, &records)
+        json_with(status, &records)
     };
+    let action = |vm| {
+        let seen = request.headers().get(IF_MATCH).map(|tags| String::from_utf8_lossy(tags.as_bytes()).into_owned());
+        Action { data: &site.data, arbiter: site.arbiter.as_ref(), vm, service, seen }
+    };
+    let done = |text: String| json_with(ok, &json!({ "text": text }));
     Ok(match parts[..] {
         [""] => answer_with(ok, "text/html; charset=utf-8", PAGE),
         ["metrics"] => answer_with(ok, metrics::CONTENT_TYPE, site.data.complete(site.reported().await.1).await.text()),
@@ -198,34 +204,19 @@ async fn route(site: &Content, method: &Method, path: &str, may_act: bool) -> Re
             Err(reason) => json_with(StatusCode::SERVICE_UNAVAILABLE, &json!({ "ready": false, "reason": reason })),
         },
         ["api", "openapi.json"] => answer_with(ok, JSON, OPENAPI),
-        ["api", "cluster"] => records(site.data.cluster().await.map_err(unavailable)?),
-        ["api", "vms", vm, "events"] => records(site.data.events(vm).await.map_err(unavailable)?),
-        ["api", "vms", _, "logs"] if !may_act => return Err((StatusCode::FORBIDDEN, NO_LOGS.into())),
-        ["api", "vms", vm, "logs"] => match site.data.logs(vm).await {
-            Some(logs) => json_with(ok, &logs.map_err(unavailable)?),
-            None => return Err((StatusCode::NOT_FOUND, format!("there is no VM `{vm}`"))),
+        ["api", "cluster"] => match site.data.cluster().await {
+            Ok(cluster) => records(ok, cluster),
+            Err(known) => records(StatusCode::SERVICE_UNAVAILABLE, known),
         },
-        ["api", "vms", vm, "start"] => {
-            if !site.data.knows(vm).await.map_err(unavailable)? {
-                return Err((StatusCode::NOT_FOUND, format!("there is no VM `{vm}`")));
-            }
-            let conflict = |text| (StatusCode::CONFLICT, text);
-            let arbiter = site.arbiter.clone().ok_or_else(|| conflict("only a cluster's page starts VMs".into()))?;
-            let text = lifecycle::begin_start(arbiter, vm.into()).await;
-            json_with(ok, &json!({ "text": text.map_err(|error| conflict(format!("{error:#}")))? }))
+        ["api", "vms", vm, "events"] => records(ok, site.data.events(vm).await.map_err(unavailable)?),
+        ["api", "vms", _, "logs"] if !may_act => return Err((StatusCode::FORBIDDEN, NO_LOGS.into())),
+        ["api", "vms", vm, "logs"] => {
+            let view = site.data.view().await.map_err(unavailable)?;
+            json_with(ok, &site.outputs.of(&view, vm, service).await?)
         }
-        ["api", "vms", vm, action @ ("switch" | "stop")] => {
-            let consoles = site.data.consoles(vm).await.map_err(unavailable)?;
-            if consoles.is_empty() {
-                return Err((StatusCode::NOT_FOUND, format!("no host runs a VM `{vm}`")));
-            }
-            let done = match action {
-                "switch" => Ports::of(vm, &consoles).exchange_roles().await,
-                _ => Ports::of(vm, &consoles).begin_stop().await,
-            };
-            let text = done.map_err(|error| (StatusCode::CONFLICT, format!("{error:#}")))?;
-            json_with(ok, &json!({ "text": text }))
-        }
+        ["api", "vms", vm, "start"] => done(action(vm).start().await?),
+        ["api", "vms", vm, "stop"] => done(action(vm).stop().await?),
+        ["api", "vms", vm, "switch"] => done(action(vm).switch().await?),
         _ => return Err((StatusCode::NOT_FOUND, format!("there is no {path}"))),
     })
 }
@@ -265,6 +256,9 @@ mod tests {
             "/api/cluster",
             "/api/vms/{vm}/events",
             "/api/vms/{vm}/logs",
+            "/api/vms/{vm}/services/{service}/logs",
+            "/api/vms/{vm}/services/{service}/start",
+            "/api/vms/{vm}/services/{service}/stop",
             "/api/vms/{vm}/start",
             "/api/vms/{vm}/stop",
             "/api/vms/{vm}/switch",

@@ -14,27 +14,19 @@ use lockstep_cluster::records::paths::Paths;
 use lockstep_cluster::state::replica_status::REPLICA_TIMEOUT;
 use lockstep_cluster::state::watcher::Following;
 use lockstep_cluster::state::{View, Vm, reader};
-use lockstep_hypervisor::console::stored::Piece;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::{RegisterStatus, Role, Status};
-use lockstep_machine::machine::interface::Stream;
-use lockstep_operations::console_output::ConsoleOutput;
-use lockstep_operations::logs::{Listing, Reader};
 use serde_json::{Value, json};
-use tokio::sync::{Mutex, watch};
-use tokio::time::{Instant, timeout};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
 
+use super::actions;
 use super::metrics::{self, Metrics};
 use crate::json::{assessed_vm_json, event_json, host_json};
 use crate::{Assessment, Observation, assess, brief, observe};
 
 /// An answer is used again for this long.
 const FRESH: Duration = Duration::from_millis(200);
-
-/// How much of a VM's output is shown: lines, and bytes.
-const LOG_LIMITS: (usize, usize) = (200, 64 << 10);
-/// How long its hosts may take to give it.
-const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The newest answer to a question. Questions are asked one after the other, and an answer serves all who want it at
 /// that time. So the hosts and the arbiter do not notice how many clients there are.
@@ -86,15 +78,17 @@ pub enum Source {
 struct Overview {
     seen: Observation,
     health: Assessment,
+    /// When the observation was complete.
+    at: Instant,
 }
 
 /// See the module.
 pub struct Data {
     source: Source,
+    host: String,
     view: Latest<Result<Arc<View>, String>>,
     overview: Latest<Result<Arc<Overview>, String>>,
     events: Latest<Result<Value, String>>,
-    logs: Latest<Result<Value, String>>,
 }
 
 impl Source {
@@ -178,19 +172,19 @@ fn register(status: &Status) -> Option<Claim> {
 }
 
 impl Data {
-    /// The data of this source.
-    pub fn of(source: Source) -> Self {
-        Data {
-            source,
-            view: Latest::default(),
-            overview: Latest::default(),
-            events: Latest::default(),
-            logs: Latest::default(),
-        }
+    /// The data of this source, as `host` sees them.
+    pub fn of(source: Source, host: String) -> Self {
+        Data { source, host, view: Latest::default(), overview: Latest::default(), events: Latest::default() }
     }
 
-    async fn view(&self) -> Result<Arc<View>, String> {
-        self.view.get("", async { self.source.view().await.map_err(|error| format!("{error:#}")) }).await
+    /// The records, as they were a moment ago.
+    pub async fn view(&self) -> Result<Arc<View>, String> {
+        self.view.get("", self.current_view()).await
+    }
+
+    /// The records, as they are now.
+    pub async fn current_view(&self) -> Result<Arc<View>, String> {
+        self.source.view().await.map_err(|error| format!("{error:#}"))
     }
 
     /// Asks all processes. A cluster has an overview even if its records cannot be read.
@@ -200,7 +194,7 @@ impl Data {
                 Source::Cluster { sessions, .. } => observe(sessions, self.view().await).await,
                 Source::Machine { .. } | Source::Nothing(_) => Observation::of_replicas(self.view().await?).await,
             };
-            Ok(Arc::new(Overview { health: assess(&seen), seen }))
+            Ok(Arc::new(Overview { health: assess(&seen), seen, at: Instant::now() }))
         };
         self.overview.get("", poll).await
     }
@@ -216,26 +210,42 @@ impl Data {
         metrics
     }
 
-    /// All VMs and hosts, each as `lockstep vms --json` and `lockstep hosts --json` print it, and all findings.
-    pub async fn cluster(&self) -> Result<Value, String> {
-        let Overview { seen, health } = &*self.overview().await?;
-        if seen.error.is_some() && seen.view.vms.is_empty() {
-            return Err(health.findings.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"));
-        }
-        let vms: Vec<Value> = health.vms.keys().map(|name| assessed_vm_json(seen, health, name)).collect();
+    /// All VMs and hosts, each as `lockstep vms --json` and `lockstep hosts --json` print it, and all findings. If the
+    /// VMs are unknown, the error has the field `error`, and all that is known.
+    pub async fn cluster(&self) -> Result<Value, Value> {
+        let asked_at = Instant::now();
+        let overview = self.overview().await.map_err(|error| json!({ "error": error, "host": self.host }))?;
+        let Overview { seen, health, at } = &*overview;
+        let vm = |name: &String| {
+            let mut json = assessed_vm_json(seen, health, name);
+            actions::add_tags(&mut json, &seen.view.vms[name], seen.services.get(name).map_or(&[], Vec::as_slice));
+            json
+        };
         let hosts: Vec<Value> = seen.view.hosts.iter().map(|(name, host)| host_json(name, host)).collect();
         let mut machines = json!(health.machines);
         for (name, machine) in &health.machines {
             machines[name]["if_lost_text"] = json!(brief::harms(&machine.if_lost));
         }
-        Ok(json!({
+        for (name, member, address) in seen.roster.iter().flat_map(|roster| roster.machines()) {
+            machines[name]["address"] = json!(address);
+            machines[name]["role"] = json!(member.kind);
+        }
+        let mut cluster = json!({
+            "host": self.host,
+            "observed_after_ms": at.saturating_duration_since(asked_at).as_millis() as u64,
+            "majority": seen.error.is_none(),
             "headline": health.headline(seen),
-            "vms": vms,
+            "vms": Vec::from_iter(health.vms.keys().map(vm)),
             "hosts": hosts,
             "machines": machines,
             "findings": health.findings,
             "survives": health.survives,
-        }))
+        });
+        if seen.error.is_some() && seen.view.vms.is_empty() {
+            cluster["error"] = json!(Vec::from_iter(health.findings.iter().map(ToString::to_string)).join("\n"));
+            return Err(cluster);
+        }
+        Ok(cluster)
     }
 
     /// The newest events of a VM, the oldest first, each as `lockstep events --json` prints it.
@@ -247,56 +257,5 @@ impl Data {
             Ok(history.events.iter().map(event_json).collect())
         };
         self.events.get(vm, async { read.await.map_err(|error| format!("{error:#}")) }).await
-    }
-
-    /// The last lines of a VM's output, as parts of one stream each. `None`: there is no such VM.
-    pub async fn logs(&self, name: &str) -> Option<Result<Value, String>> {
-        let view = match self.view().await {
-            Ok(view) => view,
-            Err(error) => return Some(Err(error)),
-        };
-        let (vm, (lines, mut room)) = (view.vms.get(name)?, LOG_LIMITS);
-        let read = async {
-            if vm.spec.as_ref().is_some_and(|spec| spec.is.guest.is_some()) {
-                let listing = Listing::of(&view, name).await;
-                if let (0, Some((host, why))) = (listing.answers, listing.failures.first()) {
-                    anyhow::bail!("{host}: {why}");
-                }
-                return Ok(Reader::new(name).tail(&listing, lines, LOG_LIMITS.1).await?);
-            }
-            let consoles: Vec<String> = vm.replicas.iter().map(|replica| replica.control.clone()).collect();
-            anyhow::ensure!(vm.runner().is_some(), "no host runs it");
-            Ok(ConsoleOutput::attach_to(Some(name), watch::channel(consoles).1, lines).await?.1)
-        };
-        let parts = async {
-            let read = timeout(LOG_TIMEOUT, read).await.unwrap_or_else(|_| Err(anyhow!("its hosts do not answer")));
-            let mut parts: Vec<(Stream, Vec<u8>)> = Vec::new();
-            // A character may reach over two pieces.
-            for Piece { stream, bytes, .. } in read.map_err(|error| format!("{error:#}"))?.iter().rev() {
-                let bytes = &bytes[bytes.len().saturating_sub(room)..];
-                room -= bytes.len();
-                match parts.last_mut() {
-                    Some((later, text)) if later == stream => drop(text.splice(..0, bytes.iter().copied())),
-                    _ => parts.extend((!bytes.is_empty()).then(|| (*stream, bytes.to_vec()))),
-                }
-            }
-            let part = |(stream, text): &(Stream, Vec<u8>)| {
-                let stream = if *stream == Stream::Error { "stderr" } else { "stdout" };
-                json!({ "stream": stream, "text": String::from_utf8_lossy(text) })
-            };
-            Ok(parts.iter().rev().map(part).collect())
-        };
-        Some(self.logs.get(name, parts).await)
-    }
-
-    /// Whether there is such a VM.
-    pub async fn knows(&self, vm: &str) -> Result<bool, String> {
-        Ok(self.view().await?.vms.contains_key(vm))
-    }
-
-    /// The console ports of a VM's hosts. The host that runs it comes first.
-    pub async fn consoles(&self, vm: &str) -> Result<Vec<String>, String> {
-        let view = self.view().await?;
-        Ok(view.vms.get(vm).into_iter().flat_map(|vm| &vm.replicas).map(|replica| replica.control.clone()).collect())
     }
 }

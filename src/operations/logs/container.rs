@@ -77,6 +77,11 @@ impl Filter {
         self.begun = Default::default();
     }
 
+    /// The lines that have not been given out.
+    pub fn kept(&self) -> impl DoubleEndedIterator<Item = &Line> {
+        self.lines.iter()
+    }
+
     /// The next line to print.
     pub fn pop(&mut self) -> Option<Line> {
         self.lines.pop_front_if(|_| self.tail.is_none())

@@ -5,6 +5,7 @@ mod archived;
 mod container;
 pub mod local;
 pub mod show;
+pub mod tail;
 mod unstored;
 
 use std::collections::BTreeMap;
@@ -186,6 +187,11 @@ async fn read(address: &str, vm: &str, name: &str, most_bytes: u64) -> Result<Ve
     file.rewind()?;
     file.take(most_bytes).read_to_end(&mut bytes)?;
     Ok(bytes)
+}
+
+/// Whether output between `end` and these next pieces, or among them, is in no segment.
+fn has_gap(mut end: Option<(u64, u64)>, pieces: &[Piece]) -> bool {
+    pieces.iter().any(|piece| end.replace((piece.boot, piece.end())) != Some((piece.boot, piece.position)))
 }
 
 /// Each byte of the pieces that comes after `end`, once and in order. Moves `end` behind them.

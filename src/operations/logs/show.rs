@@ -161,12 +161,6 @@ impl<'a> Printer<'a> {
         Ok(())
     }
 
-    /// Whether output before or among these next pieces is in no segment.
-    fn has_gap(&self, pieces: &[Piece]) -> bool {
-        let mut end = self.end;
-        pieces.iter().any(|piece| end.replace((piece.boot, piece.end())) != Some((piece.boot, piece.position)))
-    }
-
     /// Prints a container's archived lines up to this boot and position.
     fn print_archived(&mut self, end: (u64, u64)) -> anyhow::Result<()> {
         while let Some(run) = self.archived.pop_before(end) {
@@ -244,7 +238,7 @@ pub async fn show_until(
         match reader.next(&listing).await {
             Ok(Some(pieces)) => {
                 if let Some(container) = &showing.container
-                    && printer.has_gap(&pieces)
+                    && super::has_gap(printer.end, &pieces)
                 {
                     printer.archived.update(&listing, name, container).await;
                 }

@@ -153,7 +153,7 @@ impl LifeCycle for InPod<'_> {
         if is_whole {
             unmark_finished(&stack.managed, vm, Some(service)).await?;
         } else {
-            stack.mark(vm, |started| started.retain(|other| other != service)).await?;
+            stack.pod(vm).unmark(service).await?;
         }
         let stopped = match stack.state_of(vm)?.runner() {
             Some(_) => {

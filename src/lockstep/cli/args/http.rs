@@ -23,6 +23,8 @@ pub struct HttpArgs {
     http: Option<String>,
     #[arg(skip)]
     ordering_at: Option<ArbiterUri>,
+    #[arg(skip)]
+    host: Option<String>,
 }
 
 /// Parses `PORT` or `HOST:PORT`.
@@ -56,8 +58,8 @@ impl HttpArgs {
             return Ok(());
         }
         let following = Arc::new(Following::start(sessions.clone()));
-        let report = web::agent_reporter(host, following.clone());
-        self.serve(|| Source::Cluster { sessions, following }, report).await
+        let report = web::agent_reporter(host.clone(), following.clone());
+        HttpArgs { host: Some(host), ..self.clone() }.serve(|| Source::Cluster { sessions, following }, report).await
     }
 
     /// Serves this source and this report, if the user wants it.
@@ -69,6 +71,7 @@ impl HttpArgs {
             source(),
             report,
             self.ordering_at.clone(),
+            self.host.clone(),
         )
     }
 }

@@ -26,6 +26,7 @@ const WIDE: u16 = 130;
 fn colour(vm: &VmHealth) -> Style {
     Style::new().fg(match vm.state {
         _ if vm.is_stopped => Color::Gray,
+        VmState::Protected if vm.is_paused => Color::Magenta,
         VmState::Protected => Color::Green,
         VmState::Joining => Color::Cyan,
         VmState::Unprotected | VmState::Degraded => Color::Yellow,

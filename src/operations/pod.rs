@@ -1,0 +1,117 @@
+//! Starts, stops and asks for the containers of a pod, which is a VM that services share. Its kernel carries the orders
+//! out, and its record only has which containers start if it boots again.
+
+mod old_guests;
+
+use std::time::Duration;
+
+use anyhow::Context;
+use lockstep_abi::exec::pod::{self, Phase};
+use lockstep_cluster::local_system::invocation::COMPOSE;
+use lockstep_cluster::state::{Vm, consoles};
+use lockstep_hypervisor::console::exec::order::{Order, OrderError};
+use lockstep_spec::program::Container;
+use tokio::time::Instant;
+
+use super::orders::{Managed, STARTED_AFTER};
+use super::services;
+
+/// How long a guest may take to answer. It may be paused.
+pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The time between two polls at a container.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The state of a container.
+pub type Status = pod::Status<String>;
+
+/// The containers of the guest that runs, or else of the next one. A VM of one service has none.
+pub fn containers(vm: &Vm) -> Vec<Container> {
+    if vm.stays_down() { vm.next_program() } else { vm.program() }.containers.clone()
+}
+
+/// Whether a container neither runs nor is about to.
+pub fn is_at_rest(status: &Status) -> bool {
+    matches!(status.phase, Phase::Created | Phase::Exited)
+}
+
+/// Whether a container has ended with an error since it was ordered to start.
+pub fn has_failed(status: &Status) -> bool {
+    status.ends_in_a_row > 0 && status.exit_status != 0
+}
+
+/// What is wrong if a container could not get a port.
+pub fn conflict(status: &Status) -> Option<String> {
+    let (port, other) = status.conflict.as_ref()?;
+    Some(format!("`{}` and `{other}` share a VM, and both want port {port}", status.name))
+}
+
+/// How a container has ended.
+pub fn end(status: &Status) -> String {
+    let why = conflict(status).map(|conflict| format!(": {conflict}")).unwrap_or_default();
+    format!("exited with status {}{why}", status.exit_status)
+}
+
+/// The state of a service among `all` of its VM.
+pub fn find(all: Vec<Status>, vm: &str, service: &str) -> anyhow::Result<Status> {
+    let found = all.into_iter().find(|status| status.name == service);
+    found.with_context(|| format!("`{vm}` gets `{service}` at its next boot: {COMPOSE} up -d"))
+}
+
+/// The pod in a VM that runs.
+#[derive(Clone, Copy)]
+pub struct Pod<'a> {
+    /// The cluster.
+    pub managed: &'a Managed,
+    /// The VM's name.
+    pub vm: &'a str,
+}
+
+impl Pod<'_> {
+    /// Gives an order, and returns the states of all containers after it.
+    pub async fn order(self, verb: &str, container: &str, argument: u64) -> anyhow::Result<Vec<Status>> {
+        let vm = self.vm;
+        let hosts = consoles::follow_registered(vm, &self.managed.arbiter).await?;
+        let answer = match (Order { verb, container, argument }).give(Some(vm), hosts, ANSWER_TIMEOUT).await {
+            Err(OrderError::Refused(text, status)) => return Err(old_guests::refusal(vm, verb, &text, status)),
+            answer => answer.with_context(|| format!("`{vm}` does not answer"))?,
+        };
+        let all = answer.lines().map(Status::parse).collect::<Option<_>>();
+        all.with_context(|| format!("the answer of `{vm}` is not valid"))
+    }
+
+    /// The states of all containers.
+    pub async fn statuses(self) -> anyhow::Result<Vec<Status>> {
+        self.order(pod::LIST, "", 0).await
+    }
+
+    /// The state of one container.
+    pub async fn status(self, service: &str) -> anyhow::Result<Status> {
+        find(self.statuses().await?, self.vm, service)
+    }
+
+    /// Starts a container, now and at later boots. Returns its state at its first end, or after [`STARTED_AFTER`].
+    /// `None`: it was running already.
+    pub async fn start(self, service: &str) -> anyhow::Result<Option<Status>> {
+        services::mark(self.managed, self.vm, |started| started.push(service.into())).await?;
+        if self.status(service).await?.phase == Phase::Running {
+            return Ok(None);
+        }
+        let mut status = find(self.order(pod::START, service, 0).await?, self.vm, service)?;
+        let since = Instant::now();
+        while status.phase == Phase::Running && status.ends_in_a_row == 0 && since.elapsed() < STARTED_AFTER {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            status = self.status(service).await?;
+        }
+        Ok(Some(status))
+    }
+
+    /// Keeps a container from starting at later boots.
+    pub async fn unmark(self, service: &str) -> anyhow::Result<()> {
+        services::mark(self.managed, self.vm, |started| started.retain(|other| other != service)).await
+    }
+
+    /// Stops a container, whose program has `grace` to end. Returns the states of all.
+    pub async fn stop(self, service: &str, grace: Duration) -> anyhow::Result<Vec<Status>> {
+        self.order(pod::STOP, service, grace.as_nanos().try_into().unwrap_or(u64::MAX)).await
+    }
+}
