@@ -364,6 +364,9 @@ fn filter(kind: ThreadKind) -> BpfProgram {
         let not = |call| SeccompCondition::new(1, Dword, SeccompCmpOp::Ne, call).expect("a call has arguments 0 to 5");
         let rule = SeccompRule::new(vec![not(libc::TIOCSTI), not(libc::TIOCLINUX)]);
         rules.insert(number(Sysno::ioctl), vec![rule.expect("there are two conditions")]);
+        // With this option, the raw socket for a guest's pings could send any packet, under any address.
+        let is_not = |index, value: i32| when(index, SeccompCmpOp::Ne, value as u64);
+        rules.insert(number(Sysno::setsockopt), vec![is_not(1, libc::SOL_IP), is_not(2, libc::IP_HDRINCL)]);
     }
     if kind == ThreadKind::Vcpu {
         let of_kvm = when(1, SeccompCmpOp::MaskedEq(0xff00), KVM_IOCTLS);
@@ -486,6 +489,21 @@ mod tests {
             });
             assert_eq!(thread.join().expect("it ends"), Err(nix::Error::ENOSYS), "{kind:?} {call}");
         }
+    }
+
+    #[test]
+    fn no_thread_may_write_the_headers_of_a_raw_socket() {
+        let thread = std::thread::spawn(|| {
+            confine(ThreadKind::General, &[]).expect("this kernel has filters");
+            [(libc::SOL_IP, libc::IP_HDRINCL), (libc::SOL_IP, libc::IP_TTL), (libc::SOL_TCP, libc::IP_HDRINCL)].map(
+                // SAFETY: there is no such socket, so the call does nothing, even if it is allowed.
+                |(level, name)| nix::Error::result(unsafe { libc::setsockopt(-1, level, name, std::ptr::null(), 0) }),
+            )
+        });
+        assert_eq!(
+            thread.join().expect("it ends"),
+            [nix::Error::ENOSYS, nix::Error::EBADF, nix::Error::EBADF].map(Err)
+        );
     }
 
     #[test]

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use lockstep_testbed::process;
 use lockstep_testbed::process::Process;
+use serde_json::json;
 use support::eventually;
+use support::registry::{Image, Layer};
 
 use crate::compose::{services, states};
 use crate::pods::{project, says};
@@ -179,11 +181,39 @@ networks:
     assert_eq!(says(user, "front", "wget -qO- given"), "outside");
     assert_eq!(says(user, "front", "wget -qO- shop-back-1/hosts | grep given"), "192.0.2.1 given");
     assert!(says(user, "back", "wget -qO- given").contains("refused"));
+    assert!(says(user, "front", "ping -c1 given").contains("1 packets received"));
+    assert!(says(user, "back", "ping -c1 -W1 given").contains("0 packets received"));
     assert!(says(user, "back", "wget -qO- server.example.test").contains("bad address"));
 
     // This keeps both from agents of release 0.4.
     let vms = user.gets(&format!("vms --json --arbiter {}", crate::compose::arbiter(user))).0;
     assert_eq!(vms.matches(r#""require":{"lockstep-gateway":"0.5"}"#).count(), 2, "{vms}");
+}
+
+#[test]
+fn a_name_server_in_a_shared_vm_sees_its_clients_and_pings_them() {
+    let project = project(
+        "services:
+  names:
+    <<: *small
+    image: dnsmasq:2
+    command: /usr/sbin/dnsmasq -d -q -8 - -R -h -u root -g root --host-record=server.test,192.0.2.1
+    ports: ['192.0.2.7:53:53/udp']
+    volumes: ['zones:/zones']
+  editor: {<<: *small, command: sleep 999, volumes: ['zones:/zones']}
+volumes:
+  zones: {x-lockstep: {size: 16M}}",
+    );
+    let user = &project.0;
+    process::run("ip address add 192.0.2.7/32 dev lo").unwrap();
+    let program = Layer::default().programs(&["/usr/sbin/dnsmasq"]);
+    user.registry.push("dnsmasq:2", &Image::busybox(json!({ "Env": ["PATH=/bin"] })).with(program.tar()));
+    assert!(user.gets("compose up -d").1.contains("share the VM"));
+    eventually("an answer", || process::run("busybox nslookup -type=a server.test 192.0.2.7").ok());
+    let logs = || Some(<[String; 2]>::from(user.gets("compose logs names")).concat());
+    let logs = eventually("the query is logged", || logs().filter(|logs| logs.contains("query[A]")));
+    assert!(logs.contains("query[A] server.test from 192.0.2.7"), "{logs}");
+    assert!(says(user, "editor", "ping -c1 192.0.2.7").contains("1 packets received"));
 }
 
 #[test]

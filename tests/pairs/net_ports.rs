@@ -1,5 +1,5 @@
-//! Tests published ports, outgoing connections, `lockstep forward` and routed addresses: on one host, in a pair and in a
-//! cluster. Every server and client is in a namespace of the test.
+//! Tests published ports, outgoing connections, pings, `lockstep forward` and routed addresses: on one host, in a pair and
+//! in a cluster. Every server and client is in a namespace of the test.
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -10,10 +10,10 @@ use lockstep_testbed::agents::Agents;
 use lockstep_testbed::load::redis::{Connection, Reply};
 use lockstep_testbed::pair::words;
 use lockstep_testbed::process::{Process, run};
-use lockstep_testbed::site::{CLIENT, Machine, NAMES, Site, Visit, arbiter_address, guests_address};
+use lockstep_testbed::site::{CLIENT, Machine, NAMES, Namespace, Site, Visit, arbiter_address, guests_address};
 use lockstep_testbed::{TIMEOUT, process};
 use nix::sys::signal::Signal;
-use support::linux::{image_with, redis_image};
+use support::linux::{image_with_pings, redis_image};
 use support::net::crowd::Crowd;
 use support::pair::{Pair, Setup, lost};
 use support::{Random, count_from, eventually, seed};
@@ -22,7 +22,7 @@ use support::{Random, count_from, eventually, seed};
 fn servers() -> Setup {
     static IMAGE: OnceLock<String> = OnceLock::new();
     let (python, source) = ("/usr/bin/python3", format!("{}/tests/pairs/servers/ports.py", env!("CARGO_MANIFEST_DIR")));
-    Setup::program(IMAGE.get_or_init(|| image_with(python, &source)).clone(), vec![python.into(), source])
+    Setup::program(IMAGE.get_or_init(|| image_with_pings(python, &source)).clone(), vec![python.into(), source])
 }
 
 fn on_host(host: usize, port: u16) -> SocketAddr {
@@ -204,6 +204,119 @@ fn the_output_rule_and_the_lease_hold_for_clients_and_servers() {
     pair.runs(1);
 }
 
+/// Changes a setting below `net.ipv4` in a namespace.
+fn set(namespace: &Namespace, name: &str, value: &str) {
+    namespace.within(|| std::fs::write(format!("/proc/sys/net/ipv4/{name}"), value)).unwrap().unwrap();
+}
+
+#[test]
+fn pings_are_answered_by_their_targets_alone() {
+    let site = Site::new(2, 0).unwrap();
+    let (host, router, silent) = (site.host(0), site.client(), guests_address(1));
+    let _visit = Visit::to(&router).unwrap();
+    set(&site.host(1), "icmp_echo_ignore_all", "1");
+    set(&router, "ip_forward", "1");
+    run(&format!("ip -n {host} route add 10.8.0.0/24 via {CLIENT}")).unwrap();
+    run(&format!("ip -n {router} route add 10.8.0.0/24 via {silent}")).unwrap();
+    // The host's socket is a raw one, a ping socket, and missing.
+    for (groups, capability, may_ping) in
+        [("1 0", "+net_raw", true), ("0 2147483647", "-net_raw", true), ("1 0", "-net_raw", false)]
+    {
+        set(&host, "ping_group_range", groups);
+        let mut command = Command::new("setpriv");
+        command.args(["--bounding-set", capability]).arg(process::program());
+        command.args(words("run --memory 512 -p 7009:9")).args(servers().boots());
+        let vm = Process::start("guest", command, Some(&host)).unwrap();
+        let mut orders = Orders::at(on_host(0, 7009));
+        let mut prints = |commands: &[&str], expected: &[&str]| {
+            let printed = orders.ask(&format!("run(*{commands:?})"));
+            assert!(expected.iter().all(|words| printed.contains(words)), "{groups}: {commands:?}: {printed}");
+            assert!(!printed.contains("DUP") && !printed.contains("wrong"), "{groups}: {commands:?}: {printed}");
+        };
+        prints(&["ping -nc1 198.18.0.1"], &["1 received"]);
+        if !may_ping {
+            prints(&["ping -nc1 10.9.0.1"], &["From 198.18.0.1 icmp_seq=1 Packet filtered"]);
+            vm.hears("the reason", |line| line.contains("ping_group_range").then_some(())).unwrap();
+            continue;
+        }
+        // iputils has a ping socket, and busybox a raw one. Each gets its own answers, whatever happens to the others.
+        prints(
+            &["ping -nc40 -i0.1 10.9.0.1", "busybox ping -c3 -s100 10.9.0.1", "ping -nc9 -i0.01 -W20 10.9.0.77"],
+            &[
+                "64 bytes from 10.9.0.1: icmp_seq=1 ttl=63",
+                "40 packets transmitted, 40 received",
+                "108 bytes from 10.9.0.1: seq=2 ttl=63",
+                "3 packets transmitted, 3 packets received",
+                "From 10.9.0.11 icmp_seq=1 Destination Host Unreachable",
+                "9 packets transmitted, 0 received",
+            ],
+        );
+        prints(&["ping -nc1 -s65507 10.9.0.1"], &["65515 bytes from 10.9.0.1"]);
+        prints(&["ping -nc1 198.18.1.4"], &["bytes from 198.18.1.4"]);
+        prints(&[&format!("ping -nc1 -W1 {silent}")], &["0 received, 100% packet loss"]);
+        prints(&["ping -nc1 10.7.0.1"], &["From 198.18.0.1 icmp_seq=1 Destination Net Unreachable"]);
+        prints(&["ping -nc1 -t1 10.8.0.1"], &["From 198.18.0.1 icmp_seq=1 Time to live exceeded"]);
+        prints(&["ping -nc1 -t2 10.8.0.1"], &["From 10.9.0.1 icmp_seq=1 Time to live exceeded"]);
+    }
+}
+
+#[test]
+fn pings_wait_for_the_standby_and_udp_clients_keep_their_addresses_through_a_failover() {
+    let site = Site::new(2, 0).unwrap();
+    let _visit = Visit::to(&site.client()).unwrap();
+    for (namespace, address) in [(site.client(), "fd00::1/64 dev guests"), (site.host(1), "fd00::12/64 dev bridge")] {
+        run(&format!("ip -n {namespace} address add {address} nodad")).unwrap();
+    }
+    let (options, primary_options) = (words("-p 7009:9 -p 7006:6/udp"), words("--client-addresses"));
+    let mut pair = Pair::on(&site, &Setup { options, primary_options, ..servers() });
+    let mut orders = Orders::at(on_host(1, 7009));
+    // A connected socket takes only what comes from the port that it has asked.
+    let connected = |own, to| {
+        let socket = udp((own, 0));
+        socket.connect(to).unwrap();
+        socket
+    };
+    let is_told = |client: &UdpSocket| {
+        let (mut told, own) = ([0; 100], client.local_addr().unwrap());
+        let length = client.recv(&mut told).unwrap();
+        assert_eq!(String::from_utf8_lossy(&told[..length]), format!("{} {}", own.ip(), own.port()));
+    };
+    let asks = |client: &UdpSocket, length| {
+        client.send(&vec![0; length]).unwrap();
+        is_told(client);
+    };
+    let (at_primary, at_standby) = (connected(CLIENT, on_host(0, 7006)), connected(CLIENT, on_host(1, 7006)));
+    let with_v6 = connected("fd00::1", "[fd00::12]:7006".parse().unwrap());
+    for client in [&at_primary, &at_standby, &with_v6] {
+        asks(client, 1);
+        asks(client, 40_000);
+    }
+
+    let pings = || {
+        let counters = std::fs::read_to_string("/proc/thread-self/net/snmp").unwrap();
+        let icmp: Vec<_> = counters.lines().filter(|line| line.starts_with("Icmp:")).collect();
+        icmp[0].split(' ').zip(icmp[1].split(' ')).find(|(name, _)| *name == "InEchos").unwrap().1.to_owned()
+    };
+    pair.relay().rule(|rules| rules.withhold_acks = true);
+    let before = pair.status(0).unwrap().console.produced_bytes;
+    orders.give("run('ping -nc1 -W0.1 10.9.0.1'), print('done', flush=True)");
+    pair.says(0, "the guest has pinged", |status| (status.console.produced_bytes > before).then_some(()));
+    assert_eq!(pings(), "0");
+    pair.kill(0);
+    assert!(orders.answer().contains("1 packets transmitted"));
+    assert!(orders.ask("run('ping -nc1 10.9.0.1')").contains("1 received"));
+    assert_ne!(pings(), "0");
+
+    // The guest still knows the way to a client, and finds the new one of a client whose host is lost.
+    orders.ask(&format!("tell('::ffff:{CLIENT}', {})", at_standby.local_addr().unwrap().port()));
+    is_told(&at_standby);
+    at_primary.connect(on_host(1, 7006)).unwrap();
+    for client in [&at_primary, &at_standby, &with_v6] {
+        asks(client, 1);
+    }
+    pair.runs(1);
+}
+
 #[test]
 fn forwarded_connections_to_a_guest_on_a_bridge_survive_a_switch_and_a_kill() {
     let site = Site::new(2, 0).unwrap();
@@ -289,7 +402,7 @@ fn a_cluster_opens_ports_on_every_host_and_moves_a_routed_address() {
         run(&format!("ip {line}")).unwrap();
     }
     for namespace in [router.clone(), site.host(0), site.host(1), site.host(2)] {
-        namespace.within(|| std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")).unwrap().unwrap();
+        set(&namespace, "ip_forward", "1");
     }
     let (path, arbiter) = (|name: &str| directory.path().join(name).display().to_string(), arbiter_address(0));
     let options = format!("arbiter --id 1 --peers 1={arbiter}:7710 --data {}", path("arbiter"));

@@ -49,6 +49,11 @@ pub fn image_with(interpreter: &str, source: &str) -> String {
     image_of(&process::program(), name, interpreter, &[source])
 }
 
+/// The same, with iputils' `ping` and busybox.
+pub fn image_with_pings(interpreter: &str, source: &str) -> String {
+    image_of(&process::program(), "pings", interpreter, &[source, "/usr/bin/ping", "/usr/bin/busybox"])
+}
+
 /// The root image of Debian's redis-server.
 pub fn redis_image() -> String {
     static IMAGE: OnceLock<String> = OnceLock::new();

@@ -12,7 +12,7 @@ use crate::input::Arrival;
 use crate::ip::packet::{Header, Packet, protocol};
 use crate::memberships::{FilterMode, Memberships};
 use crate::socket::{Role, Socket};
-use crate::{Device, Endpoint, Error, Fragmenting, Hop, Id, Protocol, Readiness, Result, Route, Stack};
+use crate::{Device, Endpoint, Error, Fragmenting, Hop, Id, Protocol, Readiness, Result, Route, Stack, origin};
 
 /// The memory for a socket's received datagrams, unless it chooses.
 const BUFFER: usize = 208 << 10;
@@ -26,6 +26,8 @@ pub struct Datagram {
     pub bytes: Vec<u8>,
     /// Its sender.
     pub from: Endpoint,
+    /// The proxy that has passed it on in the sender's name.
+    proxy: Option<Endpoint>,
     /// Its destination.
     pub to: Endpoint,
     /// Where it came in.
@@ -81,6 +83,8 @@ pub(crate) struct Datagrams {
     groups: Memberships,
     /// One bit for each ICMP type that a raw socket does not want.
     filter: [u32; 8],
+    /// The client that each UDP datagram of this socket names.
+    pub origin: Option<Endpoint>,
     pub read_closed: bool,
     pub write_closed: bool,
 }
@@ -134,11 +138,19 @@ impl Stack {
         Ok(Route { source: from.map_or(route.source, |from| self.ip.source_for(from, &route)), ..route })
     }
 
+    /// The proxy through which a socket's datagrams reach `to`.
+    fn proxy_for(&mut self, id: Id, to: Endpoint) -> Option<Endpoint> {
+        let socket = &self.sockets[id];
+        (socket.protocol == Protocol::Udp).then(|| self.ip.proxy_for((socket.local.port, to))).flatten()
+    }
+
     pub(crate) fn connect_datagrams(&mut self, id: Id, to: Endpoint) -> Result {
+        let proxy = self.proxy_for(id, to);
         let socket = &mut self.sockets[id];
         let before = core::mem::replace(&mut socket.local.ip, socket.chosen.ip);
-        let routed =
-            socket.destination(to.ip).and_then(|ip| Ok((ip, self.route_datagram(id, ip, &Envelope::default())?)));
+        let routed = socket
+            .destination(proxy.unwrap_or(to).ip)
+            .and_then(|ip| Ok((ip, self.route_datagram(id, ip, &Envelope::default())?)));
         self.sockets[id].local.ip = before;
         let (ip, route) = routed?;
         self.ensure_port(id)?;
@@ -146,7 +158,7 @@ impl Stack {
         if socket.chosen.ip.is_unspecified() {
             socket.local.ip = route.source;
         }
-        socket.remote = Some(Endpoint { ip, ..to });
+        socket.remote = Some(if proxy.is_some() { to } else { Endpoint { ip, ..to } });
         Ok(())
     }
 
@@ -157,10 +169,13 @@ impl Stack {
         if socket.protocol == Protocol::Udp && envelope.to.is_some_and(|to| to.port == 0) {
             return Err(Error::Invalid);
         }
+        let to = self.proxy_for(id, to).unwrap_or(to);
+        let socket = &self.sockets[id];
         let to = Endpoint { ip: socket.destination(to.ip)?, ..to };
         let v4 = to.ip.is_ipv4();
         let length = bytes.len() + if socket.protocol == Protocol::Udp { 8 } else { 0 };
-        if length > if v4 { 65515 } else { 65535 } {
+        let longest = if v4 { 65515 } else { 65535 };
+        if length > longest {
             return Err(Error::TooLong);
         }
         let route = self.route_datagram(id, to.ip, envelope)?;
@@ -175,6 +190,7 @@ impl Stack {
             self.blocked.insert(id);
             return Err(Error::WouldBlock);
         }
+        let trailer = datagrams(socket)?.origin.map(origin::words).filter(|words| length + 4 * words.len() <= longest);
         let options = &socket.options;
         let usual_hop_limit = if to.ip.is_multicast() { options.multicast_hop_limit } else { options.hop_limit };
         let mut header = Header {
@@ -211,6 +227,7 @@ impl Stack {
                 if route.hop != Hop::Loopback {
                     header.fill_checksum(&mut payload, 6);
                 }
+                payload.extend(trailer.into_iter().flatten().flat_map(u32::to_be_bytes));
             }
         }
         if route.hop == Hop::Broadcast
@@ -234,9 +251,12 @@ impl Stack {
         };
         if !peek {
             datagrams.memory -= datagram.bytes.len() + OVERHEAD;
-            // Linux counts a datagram when it is read.
-            self.ip.statistics.of(datagram.to.ip).udp.in_datagrams += u64::from(socket.protocol == Protocol::Udp);
             self.charge(id);
+        }
+        if self.sockets[id].protocol == Protocol::Udp {
+            // Linux counts a datagram when it is read.
+            self.ip.statistics.of(datagram.to.ip).udp.in_datagrams += u64::from(!peek);
+            self.ip.note_client((datagram.to.port, datagram.from), datagram.proxy, self.memory.is_short());
         }
         Ok(Some(datagram))
     }
@@ -310,11 +330,21 @@ impl Stack {
         Some((datagrams, bytes))
     }
 
-    fn enqueue(&mut self, id: Id, header: &Header, ports: [u16; 2], parts: &[&[u8]], device: Device) {
+    /// `origin`: the client in whose name the datagram comes.
+    fn enqueue(
+        &mut self,
+        id: Id,
+        header: &Header,
+        ports: [u16; 2],
+        origin: Option<Endpoint>,
+        parts: &[&[u8]],
+        device: Device,
+    ) {
         let (from, to) = (Endpoint { ip: header.from, port: ports[0] }, Endpoint { ip: header.to, port: ports[1] });
+        let (from, proxy) = (origin.unwrap_or(from), origin.and(Some(from)));
         let (Header { hop_limit, class, .. }, time_ns) = (*header, self.ip.now);
         if let Some((datagrams, bytes)) = self.admit(id, parts) {
-            datagrams.queue.push_back(Datagram { bytes, from, to, device, hop_limit, class, time_ns });
+            datagrams.queue.push_back(Datagram { bytes, from, proxy, to, device, hop_limit, class, time_ns });
             self.charge(id);
             self.report(id);
         } else if self.sockets[id].protocol == Protocol::Udp {
@@ -336,16 +366,21 @@ impl Stack {
         let target = self.translate_incoming(Protocol::Udp, to, from);
         let (is_open, to) = (target.is_some(), target.unwrap_or(to));
         let ports = [from.port, to.port];
+        // A socket that has only IPv4 cannot show a client with IPv6.
+        let origin = self.origin_of_datagram(from.ip, &packet.payload[udp.len().into()..]).filter(|&origin| {
+            origin.ip.is_ipv4()
+                || self.receiver(Protocol::Udp, to, origin, device).is_some_and(|id| self.sockets[id].v6)
+        });
         if arrival.to_many {
             for id in self.receivers(Protocol::Udp, to, from, device).filter(|_| is_open).collect::<Vec<_>>() {
                 let socket = &mut self.sockets[id];
                 let is_wanted = datagrams(socket).ok().and_then(|it| it.groups.admit(to.ip, device, from.ip));
                 if !to.ip.is_multicast() || is_wanted.unwrap_or(socket.options.multicast_all) {
-                    self.enqueue(id, header, ports, &[udp.payload()], device);
+                    self.enqueue(id, header, ports, None, &[udp.payload()], device);
                 }
             }
-        } else if let Some(id) = self.receiver(Protocol::Udp, to, from, device).filter(|_| is_open) {
-            self.enqueue(id, header, ports, &[udp.payload()], device);
+        } else if let Some(id) = self.receiver(Protocol::Udp, to, origin.unwrap_or(from), device).filter(|_| is_open) {
+            self.enqueue(id, header, ports, origin, &[udp.payload()], device);
         } else {
             self.ip.statistics.of(header.to).udp.no_ports += 1;
             self.ip.reject(packet, Reason::Port);
@@ -356,7 +391,7 @@ impl Stack {
         let header = &packet.header;
         let (from, to) = (Endpoint { ip: header.from, port: 0 }, Endpoint { ip: header.to, port: identifier });
         if let Some(id) = self.receiver(Protocol::Echo, to, from, arrival.device) {
-            self.enqueue(id, header, [0, identifier], &[packet.payload], arrival.device);
+            self.enqueue(id, header, [0, identifier], None, &[packet.payload], arrival.device);
         }
     }
 
@@ -373,7 +408,7 @@ impl Stack {
                 continue;
             }
             let before = if to.ip.is_ipv4() { header.to_bytes(packet.payload.len()) } else { Vec::new() };
-            self.enqueue(id, header, [0, 0], &[&before, packet.payload], arrival.device);
+            self.enqueue(id, header, [0, 0], None, &[&before, packet.payload], arrival.device);
         }
         !ids.is_empty()
     }
@@ -388,6 +423,9 @@ impl Stack {
             self.notify_socket(id, &portless);
         }
         if number == protocol::UDP {
+            if notice.error == Error::Refused {
+                self.ip.proxied.forget(remote);
+            }
             if let Some(id) = self.receiver(Protocol::Udp, local, remote, device) {
                 self.notify_socket(id, &Notice { quoted: &quoted[8..], ..notice });
             }

@@ -105,7 +105,8 @@ impl Stack {
         let (request, reply) = echo_types(v4);
         if kind == request {
             // Answers to IPv4 broadcasts would multiply a stranger's traffic.
-            if let Some(route) = self.ip.route(header.from).ok().filter(|_| !(v4 && arrival.to_many)) {
+            let is_ignored = v4 && arrival.to_many || self.ip.stands_in_for(header.to);
+            if let Some(route) = self.ip.route(header.from).ok().filter(|_| !is_ignored) {
                 let from = if arrival.to_many { route.source } else { header.to };
                 self.ip.send_icmp(Header::icmp(from, header.from), [&[reply, 0], &message[2..]].concat());
             }

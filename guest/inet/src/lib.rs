@@ -16,6 +16,7 @@
 //! | `socket`, `ports`, `options` | the table of sockets; which socket has which address |
 //! | `tcp` | connections and listeners |
 //! | `datagram`, `memberships` | UDP, echo and raw sockets; their multicast groups |
+//! | `origin`, `proxied` | the client that a proxy names; the way back to it for UDP |
 //! | `dialogues` | which clients are about to send their next request |
 //! | `icmp` | echo, and errors about packets |
 //! | `ip` | addresses, routes, neighbours, fragments, multicast, DHCP |
@@ -40,7 +41,9 @@ pub mod lan;
 mod link;
 mod memberships;
 mod options;
+mod origin;
 mod ports;
+mod proxied;
 mod secret;
 mod socket;
 mod stack;

@@ -16,7 +16,7 @@ use crate::{Error, Metrics, NEVER, Options, Result, Stack, State};
 pub struct Id(pub u32);
 
 /// An address and a port. IPv4 addresses are never mapped into IPv6.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Endpoint {
     /// The address. `::` includes the IPv4 addresses, unless the socket is for IPv6 only.
     pub ip: IpAddr,

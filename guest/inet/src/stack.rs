@@ -39,6 +39,8 @@ pub struct Stack {
     pub(crate) time_wait: VecDeque<(Tuple, u32)>,
     pub(crate) max_time_wait: Option<usize>,
     pub(crate) members: Option<Members>,
+    /// Whether a peer's [origins](crate::origin) are believed.
+    pub(crate) is_proxy: fn(IpAddr) -> bool,
     pub(crate) memory: Memory,
     /// When to look at a socket. A timer that is stopped or put off keeps its entry, because most are set again soon.
     pub(crate) timers: BTreeSet<(u64, Id)>,
@@ -62,6 +64,7 @@ impl Stack {
             time_wait: VecDeque::new(),
             max_time_wait: None,
             members: None,
+            is_proxy: |_| false,
             memory: Memory { used: 0, limit: memory, scarce: false },
             timers: BTreeSet::new(),
             senders: Default::default(),
@@ -76,7 +79,8 @@ impl Stack {
         self.ip.configure(Some((address, prefix)), gateway);
     }
 
-    /// Takes every IPv4 address but that of `neighbour` for its own, as a transparent proxy does.
+    /// Takes every IPv4 address but that of `neighbour` for its own, as a transparent proxy does. Echo requests
+    /// to the addresses of others are left to a raw socket.
     pub fn stand_in_for_all_but(&mut self, neighbour: Ipv4Addr) {
         self.ip.only_neighbour = Some(neighbour);
     }

@@ -14,6 +14,7 @@
 //! | [`announce`] | announces the guest's location by gratuitous ARP and RARP |
 //! | [`user`] | networking without privileges: published ports, outgoing connections, tunnels |
 //! | `lan` | an address on the hosts' LAN beside that |
+//! | `socket_filter` | limits what a privileged socket receives |
 //! | [`pcap`] | captures of the packets |
 
 pub mod announce;
@@ -25,6 +26,7 @@ pub mod port;
 pub mod received;
 pub mod replayed;
 pub mod socket;
+mod socket_filter;
 pub mod spec;
 pub mod tap;
 mod task;

@@ -162,7 +162,7 @@ impl Port {
             room: Notify::new(),
             switch: Switch::new(*backend == Backend::User),
             inlets: Inlets::default(),
-            service: Service::default(),
+            service: Service::new(*backend == Backend::User),
             lan: OnceLock::new(),
         }))
     }

@@ -171,6 +171,11 @@ impl Ip {
             || self.interface.iter().flat_map(|interface| &interface.addresses).any(|own| own.ip == ip)
     }
 
+    /// Whether this address is the machine's only because it stands in for others.
+    pub(crate) fn stands_in_for(&self, ip: IpAddr) -> bool {
+        self.only_neighbour.is_some() && matches!(ip, IpAddr::V4(ip) if Some(ip) != self.own_v4())
+    }
+
     pub(crate) fn is_broadcast(&self, ip: IpAddr) -> bool {
         let IpAddr::V4(ip) = ip else { return false };
         ip.is_broadcast() || self.interface.as_ref().and_then(|interface| interface.v4()?.broadcast()) == Some(ip)

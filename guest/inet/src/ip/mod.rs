@@ -42,6 +42,7 @@ pub(crate) struct Ip {
     /// If set, every other IPv4 address is one of this machine.
     pub only_neighbour: Option<Ipv4Addr>,
     pub lan: Option<crate::lan::Lan>,
+    pub proxied: crate::proxied::Proxied,
     /// By [`Device`].
     pub counters: [Counters; 2],
     pub statistics: Statistics,
@@ -70,6 +71,7 @@ impl Ip {
             interface: card.map(Interface::new),
             only_neighbour: None,
             lan: None,
+            proxied: Default::default(),
             counters: Default::default(),
             statistics: Statistics::default(),
             neighbours: Default::default(),
@@ -103,5 +105,6 @@ impl Ip {
         self.expire_probes();
         self.expire_dhcp();
         self.expire_lan();
+        self.expire_proxied();
     }
 }

@@ -131,7 +131,7 @@ pub(crate) struct Connection {
     pub state: State,
     pub(super) device: Device,
     /// What our SYN names, until the peer's has come; then what that has named.
-    pub(super) origin: Option<Endpoint>,
+    pub(crate) origin: Option<Endpoint>,
     /// The sequence numbers of our SYN and the peer's.
     pub(super) first: u32,
     pub(super) peer_first: u32,

@@ -17,7 +17,6 @@
 //! | `flight` | sent data: what has arrived, and what is lost |
 //! | `round_trip`, `congestion` | when to repeat, and how much to send |
 //! | `members` | peers that are VMs too, and may fail over or end |
-//! | `origin` | the client that a proxy names |
 //! | `probes` | keep-alive through a proxy |
 //! | `segment` | reads and writes headers |
 
@@ -30,7 +29,6 @@ mod flight;
 mod input;
 mod listener;
 mod members;
-mod origin;
 mod output;
 mod probes;
 mod receiver;

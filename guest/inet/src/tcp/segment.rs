@@ -5,9 +5,9 @@ use alloc::vec::Vec;
 use smoltcp::phy::ChecksumCapabilities;
 use smoltcp::wire::{TcpControl, TcpPacket, TcpRepr};
 
-use super::origin;
 use crate::Endpoint;
 use crate::ip::packet::Packet;
+use crate::origin;
 
 /// Bytes of a header without options.
 pub(super) const HEADER: usize = 20;

@@ -7,6 +7,7 @@ mod leases;
 mod limits;
 mod members;
 mod network;
+mod proxied;
 mod routers;
 mod streams;
 mod transfer;

@@ -238,6 +238,7 @@ fn a_syn_names_the_client_of_a_proxy_and_loses_no_option() {
     for ip in [None, Some("192.0.2.7"), Some("2001:db8::7")] {
         let origin = ip.map(|ip| Endpoint { ip: ip.parse().unwrap(), port: 4711 });
         let mut network = Network::new(1, LOCAL);
+        network.stacks[SERVER].trust_proxies(|_| true);
         let listener = network.listen();
         let client = network.dial(network.server(false));
         origin.into_iter().for_each(|origin| network.stacks[CLIENT].set_origin(client, origin));

@@ -106,7 +106,10 @@ pub fn init(args: &Args) {
             stack.set_members(MEMBERS);
         });
     }
-    super::internet::SHOWS_CLIENTS.store(args.setting("clients").is_some(), Relaxed);
+    if args.setting("clients").is_some() {
+        // Only the entries of published ports are believed. Nobody else gets the answers to their addresses.
+        inspect(|stack| stack.trust_proxies(|ip| matches!(ip, IpAddr::V4(ip) if ip.octets()[..2] == [198, 19])));
+    }
     *SETTINGS.borrow_mut() = Some(Settings::new(args));
 }
 

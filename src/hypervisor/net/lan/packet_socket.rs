@@ -7,12 +7,13 @@ use std::sync::Mutex;
 use anyhow::Context;
 use lockstep_machine::machine::packets::HEADER;
 use nix::errno::Errno;
-use nix::libc::{self, BPF_ABS, BPF_B, BPF_H, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, BPF_W, c_int, sock_filter};
+use nix::libc::{self, BPF_B, BPF_H, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_RET, BPF_W, c_int, sock_filter};
 use nix::net::if_::if_nametoindex;
 use nix::sys::socket::{AddressFamily, LinkAddr, MsgFlags, SockFlag, SockType, SockaddrLike, recv, sendmsg, socket};
 
 use super::Interface;
 use crate::net::port::lock;
+use crate::net::socket_filter::{self, load, step};
 
 /// A packet socket's virtio-net header lacks the last field of the guest's.
 const SHORT_HEADER: usize = HEADER - 2;
@@ -36,8 +37,6 @@ impl AsFd for PacketSocket {
 
 /// Passes the frames to `mac` and to groups, unless they belong to a VLAN.
 fn program([a, b, c, d, e, f]: [u8; 6]) -> [sock_filter; 12] {
-    let step = |code: u32, k, jt, jf| sock_filter { code: code as u16, jt, jf, k };
-    let load = |size, at| step(BPF_LD | BPF_ABS | size, at, 0, 0);
     let ancillary = |field| load(BPF_W, (libc::SKF_AD_OFF + field) as u32);
     [
         ancillary(libc::SKF_AD_VLAN_TAG_PRESENT),
@@ -81,18 +80,12 @@ impl PacketSocket {
     }
 
     fn set<T>(&self, level: c_int, name: c_int, value: &T) -> io::Result<()> {
-        let (value, length) = (std::ptr::from_ref(value).cast(), size_of::<T>() as u32);
-        // SAFETY: the socket is open, and the kernel only reads the value.
-        Ok(Errno::result(unsafe { libc::setsockopt(self.socket.as_raw_fd(), level, name, value, length) }).map(drop)?)
+        socket_filter::set_option(self.as_fd(), level, name, value)
     }
 
-    /// Receives what a card with this address would. That is final, so a guest that takes control of this process cannot
-    /// read the host's traffic.
+    /// Receives what a card with this address would. That is final.
     pub fn listen_as(&self, mac: [u8; 6]) -> io::Result<()> {
-        let mut steps = program(mac);
-        let program = libc::sock_fprog { len: steps.len() as u16, filter: steps.as_mut_ptr() };
-        self.set(libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)?;
-        self.set(libc::SOL_SOCKET, libc::SO_LOCK_FILTER, &1)?;
+        socket_filter::lock(self.as_fd(), &mut program(mac))?;
         self.bind(if_nametoindex(self.interface.as_str())?, mac)
     }
 

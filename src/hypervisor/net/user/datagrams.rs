@@ -92,7 +92,9 @@ pub async fn serve(outside: UdpSocket, guest_port: u16, is_unicast_only: bool, p
         if clients.len() == MOST {
             by_age.pop_first().map(|(_, oldest)| clients.remove(&oldest));
         }
-        let Some(socket) = peer().and_then(|peer| peer.connect(Protocol::Udp, None, guest_port)) else { continue };
+        let Some(socket) = peer().and_then(|peer| peer.connect_for(Protocol::Udp, client.0, guest_port)) else {
+            continue;
+        };
         socket.send_datagram(&bytes);
         let ((sender, waiting), outside) = (mpsc::channel(WAITING), outside.clone());
         clients.insert(client, (number, sender));

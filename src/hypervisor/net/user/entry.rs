@@ -13,6 +13,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockstep_inet::Protocol;
 use lockstep_os::task;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::watch;
@@ -141,7 +142,7 @@ async fn accept(listener: TcpListener, guest_port: u16, route: watch::Receiver<R
         let connection = async move {
             let live = timeout(CONNECT_TIME, route.wait_for(|route| route.host().is_some())).await;
             let peer = live.ok().and_then(|route| route.ok()?.peer.clone());
-            peer?.connect_for(client, guest_port)
+            peer?.connect_for(Protocol::Tcp, client, guest_port)
         };
         task::spawn(async move {
             let serving = async {

@@ -15,13 +15,14 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use super::echo_socket::EchoSocket;
 use super::membership::{Neighbours, is_member};
 use super::outside::Outside;
 use super::packet::{self, Flow, ICMP, Ip, TCP, UDP};
 use super::peer::{Peer, Socket};
 use super::relay::{DESCRIPTORS, FLUSH_TIME, relay};
 use super::switch::{News, Plug, State};
-use super::{GATEWAY, GUEST, HOST, NAME_SERVERS, dhcp, docker, names};
+use super::{GATEWAY, GUEST, HOST, NAME_SERVERS, dhcp, docker, names, pings};
 
 /// The most connections at a time, of TCP and UDP together.
 const MOST: usize = 16384;
@@ -66,6 +67,14 @@ fn destination(remote: SocketAddrV4, outside: &Outside, resolv_conf: impl FnOnce
     let is_special = matches!(ip.octets(), [0 | 127 | 224.., ..] | [169, 254, ..] | [198, 18, 0, 0..4])
         || ip == *docker::ADDRESS.ip();
     (!is_special).then_some(remote.into())
+}
+
+/// Where a ping to `ip` goes, by the same rules.
+fn ping_target(ip: Ipv4Addr, outside: &Outside) -> Option<Ipv4Addr> {
+    match destination(SocketAddrV4::new(ip, 0), outside, String::new)? {
+        SocketAddr::V4(target) => Some(*target.ip()),
+        SocketAddr::V6(_) => None,
+    }
 }
 
 /// The answer to a packet that asks a name server about a neighbour, or about anything if the outside is closed.
@@ -116,8 +125,8 @@ impl Session {
     /// belongs to no connection.
     fn admit(&mut self, ip: &Ip, packet: &[u8], outside: &Outside) -> bool {
         let Some(flow) = ip.flow().filter(|_| ip.from == self.peer.guest && (ip.protocol == UDP || ip.is_syn())) else {
-            // The stack would answer an echo request in the name of any address.
-            return ip.protocol != ICMP || ip.to == GATEWAY;
+            // Of ICMP, only pings are passed on.
+            return ip.protocol != ICMP || ip.to == GATEWAY || ip.from == self.peer.guest && ip.may_be_ping();
         };
         let key = (ip.protocol, flow);
         if self.open.contains(&key) {
@@ -193,11 +202,11 @@ async fn exchange_datagrams(socket: Socket, to: SocketAddr) -> std::io::Result<(
 }
 
 /// Runs the gateway until `stop`. Then the servers get what the guest has sent them.
-pub async fn run(plug: Plug, mut stop: watch::Receiver<()>) -> std::io::Result<()> {
+pub async fn run(plug: Plug, echo: std::io::Result<EchoSocket>, mut stop: watch::Receiver<()>) -> std::io::Result<()> {
     // The guest must leave descriptors for its clients.
     let most = MOST.min(DESCRIPTORS.available_permits() / 2);
     let (mut states, mut state) = (plug.states(), State::default());
-    let mut neighbours = plug.neighbours();
+    let (mut neighbours, echo) = (plug.neighbours(), pings::share(echo));
     loop {
         let epoch = |state: &State| state.live.map(|live| live.epoch);
         let guest = state.address.unwrap_or(GUEST);
@@ -207,6 +216,12 @@ pub async fn run(plug: Plug, mut stop: watch::Receiver<()>) -> std::io::Result<(
         }
         session.docker_api = plug.docker_api();
         let peer = session.peer.clone();
+        // The relay ends with the session, when this set is dropped.
+        let mut pinging = JoinSet::new();
+        if let Some(socket) = current.and_then(|_| peer.open_icmp()) {
+            let outside = plug.outside();
+            pinging.spawn(task::any(pings::relay(socket, echo.clone(), move |ip| ping_target(ip, &outside))));
+        }
         let mut sending = pin!(async {
             loop {
                 plug.send(&peer.output().await).await;
@@ -259,5 +274,16 @@ mod tests {
         let servers = NAME_SERVERS.map(|server| to(&format!("{server}:53"), file).unwrap());
         assert_eq!(servers, ["127.0.0.53:53", "[::1]:53", "127.0.0.53:53"]);
         assert_eq!(to("198.18.1.2:53", "").unwrap(), "127.0.0.1:53");
+    }
+
+    #[test]
+    fn pings_go_only_where_connections_may() {
+        let (open, closed, lan) = (Outside::default(), Outside::of("internal=1"), Ipv4Addr::new(10, 0, 0, 9));
+        for refused in
+            ["127.0.0.1", "0.0.0.0", "169.254.0.9", "224.0.0.1", "255.255.255.255", "198.18.0.1", "198.18.1.1"]
+        {
+            assert_eq!(ping_target(refused.parse().unwrap(), &open), None, "{refused}");
+        }
+        assert_eq!([ping_target(lan, &open), ping_target(lan, &closed)], [Some(lan), None]);
     }
 }

@@ -20,6 +20,7 @@
 //! | `switch` | takes the guest's packets to entries and the gateway, and theirs to the guest |
 //! | `flows` | the guest's connections, to reset those whose other end is gone |
 //! | `gateway`, `outside`, `dhcp` | outgoing connections and DNS; which are allowed; the guest's address |
+//! | `pings`, `echo_socket` | the guest's pings; the host's socket for them |
 //! | [`membership`] | networks between VMs: their members, and whom each may reach |
 //! | [`router`], `names` | takes a member's packets to its neighbours; answers for their names |
 //! | `advisor` | tells a member which neighbours are unreachable, or have ended |
@@ -35,6 +36,7 @@ mod datagrams;
 mod dhcp;
 pub mod docker;
 pub mod docker_link;
+mod echo_socket;
 pub mod entry;
 mod flows;
 mod gateway;
@@ -46,6 +48,7 @@ mod names;
 mod outside;
 pub(super) mod packet;
 mod peer;
+mod pings;
 pub mod publish;
 mod relay;
 pub mod router;

@@ -16,6 +16,10 @@ pub const ICMP: u8 = 1;
 pub const TCP: u8 = 6;
 pub const UDP: u8 = 17;
 
+/// The types of ICMP's echo messages.
+pub const ECHO_REQUEST: u8 = 8;
+pub const ECHO_REPLY: u8 = 0;
+
 const IPV4: [u8; 2] = [8, 0];
 const ARP: [u8; 2] = [8, 6];
 const SYN: u8 = 2;
@@ -68,6 +72,11 @@ impl<'a> Ip<'a> {
         self.payload.get(8..).filter(|_| self.protocol == UDP)
     }
 
+    /// Whether it is an echo request, or may be a later fragment of one.
+    pub fn may_be_ping(&self) -> bool {
+        self.protocol == ICMP && self.payload.first().is_none_or(|kind| *kind == ECHO_REQUEST)
+    }
+
     fn tcp(&self) -> Option<&[u8; 20]> {
         self.payload.first_chunk().filter(|_| self.protocol == TCP)
     }
@@ -99,6 +108,15 @@ pub fn checksum(parts: &[&[u8]]) -> [u8; 2] {
         sum = (sum >> 16) + (sum & 0xffff);
     }
     (!(sum as u16)).to_be_bytes()
+}
+
+/// An ICMP message. `rest`: what follows its checksum.
+pub fn icmp(kind: u8, code: u8, rest: &[&[u8]]) -> Vec<u8> {
+    let mut message = vec![kind, code, 0, 0];
+    rest.iter().for_each(|part| message.extend_from_slice(part));
+    let sum = checksum(&[&message]);
+    message[2..4].copy_from_slice(&sum);
+    message
 }
 
 /// Addresses a packet of a [peer](super::peer) to the guest's card. Peers leave out TCP's checksum, so it is computed
@@ -180,7 +198,7 @@ mod tests {
             for (at, byte) in (0..length).flat_map(|at| [0, 0x18, 0x4f, 0xff].map(|byte| (at, byte))) {
                 let mut packet = whole[..length].to_vec();
                 packet[at] = byte;
-                let _ = Ip::of(&packet).map(|ip| (ip.flow(), ip.is_syn(), ip.acknowledged()));
+                let _ = Ip::of(&packet).map(|ip| (ip.flow(), ip.is_syn(), ip.acknowledged(), ip.may_be_ping()));
                 address_to_guest(&mut packet, [2; 6], false);
                 assert_eq!(packet[HEADER..HEADER + 6], [2; 6]);
             }

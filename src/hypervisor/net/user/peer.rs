@@ -168,10 +168,16 @@ impl Peer {
         self.open(protocol, from, port, None)
     }
 
-    /// A TCP connection for this client, which it names to the guest. A loopback address would pass for the guest's own.
-    pub fn connect_for(self: &Arc<Self>, client: SocketAddr, port: u16) -> Option<Socket> {
+    /// The same for this client, which it names to the guest. A loopback address would pass for the guest's own.
+    pub fn connect_for(self: &Arc<Self>, protocol: Protocol, client: SocketAddr, port: u16) -> Option<Socket> {
         let client = Endpoint { ip: client.ip().to_canonical(), port: client.port() };
-        self.open(Protocol::Tcp, None, port, Some(client).filter(|client| !client.ip.is_loopback()))
+        self.open(protocol, None, port, Some(client).filter(|client| !client.ip.is_loopback()))
+    }
+
+    /// A socket that gets the guest's ICMP messages to any address, each behind its IP header.
+    pub fn open_icmp(self: &Arc<Self>) -> Option<Socket> {
+        let id = self.with(|inner| inner.stack.open(Protocol::Raw(packet::ICMP), false)).ok()?;
+        Some(Socket { id, peer: self.clone() })
     }
 
     fn open(

@@ -8,6 +8,7 @@ use lockstep_os::confinement::{ThreadKind, confine_thread};
 use lockstep_os::task::Runtime;
 use tokio::sync::watch;
 
+use super::echo_socket::EchoSocket;
 use super::entry::{Entry, Hosts};
 use super::publish::Listener;
 use super::router::{self, Directory};
@@ -23,6 +24,8 @@ pub struct Service {
     pub published: Mutex<Vec<String>>,
     pub directory: Mutex<Option<Directory>>,
     pub docker_api: OnceLock<super::docker::Server>,
+    /// The gateway's socket for pings, until the thread takes it. `None`: there is no gateway.
+    echo: Mutex<Option<io::Result<EchoSocket>>>,
     /// A change stops the thread, which then drops its receivers.
     stop: watch::Sender<()>,
 }
@@ -37,6 +40,11 @@ impl Drop for Running<'_> {
 }
 
 impl Service {
+    /// Call this before the process gives up its capabilities.
+    pub fn new(has_gateway: bool) -> Self {
+        Service { echo: Mutex::new(has_gateway.then(EchoSocket::open)), ..Service::default() }
+    }
+
     pub fn publish(&self, mut listeners: Vec<Listener>) {
         lock(&self.published).extend(Listener::describe(&listeners));
         lock(&self.listeners).append(&mut listeners);
@@ -45,14 +53,14 @@ impl Service {
     /// Starts the thread, if it has something to do.
     pub fn start(&self, port: &Arc<Port>) -> io::Result<Running<'_>> {
         let listeners = std::mem::take(&mut *lock(&self.listeners));
-        let plug = port.switch.has_gateway.then(|| Plug::new(port.clone(), GATEWAY, 0)).flatten();
+        let plug = lock(&self.echo).take().and_then(|echo| Some((Plug::new(port.clone(), GATEWAY, 0)?, echo)));
         if plug.is_some() || !listeners.is_empty() {
             let (port, stop, directory) = (port.clone(), self.stop.subscribe(), lock(&self.directory).take());
             std::thread::Builder::new().name("user network".into()).spawn(move || {
                 confine_thread(ThreadKind::General);
                 let gateway = async {
                     match plug {
-                        Some(plug) => gateway::run(plug, stop.clone()).await,
+                        Some((plug, echo)) => gateway::run(plug, echo, stop.clone()).await,
                         None => Ok(()),
                     }
                 };

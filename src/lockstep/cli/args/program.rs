@@ -95,7 +95,7 @@ pub(in crate::cli) struct ProgramArgs {
     /// Change a setting of the guest's kernel, such as net.core.somaxconn=1024; may be given several times
     #[arg(long, value_name = "NAME=VALUE")]
     sysctl: Vec<Sysctl>,
-    /// Show the program the real addresses of the clients of its published TCP ports, not 198.19.x.y
+    /// Show the program the real addresses of the clients of its published ports, not 198.19.x.y
     ///
     /// A client on the loopback of the computer that accepts it, as with `lockstep forward`, keeps such an address.
     #[arg(long)]

@@ -9,8 +9,7 @@ use alloc::boxed::Box;
 use alloc::rc::{Rc, Weak};
 use alloc::vec::Vec;
 use core::cell::{OnceCell, RefCell};
-use core::net::IpAddr;
-use core::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use linux_raw_sys::general::{CAP_NET_BIND_SERVICE, CAP_NET_RAW};
 use linux_raw_sys::net::{
@@ -35,8 +34,6 @@ use crate::{clock, sched};
 
 /// Ports below this one need a privilege: `net.ipv4.ip_unprivileged_port_start`. As in a container, none does at first.
 pub static FIRST_FREE_PORT: AtomicU64 = AtomicU64::new(0);
-/// Whether the peer of a connection through a published port is its client, not the host's entry.
-pub static SHOWS_CLIENTS: AtomicBool = AtomicBool::new(false);
 
 const ICMP: u32 = 1;
 /// `MSG_FASTOPEN`
@@ -268,14 +265,7 @@ impl Protocol for Internet {
         let Summary { remote, state, .. } = self.summary();
         let peer = remote.filter(|_| any_time || state != State::SynSent && !state.is_over());
         let peer = peer.ok_or(ENOTCONN)?;
-        // Only entries are believed. Nobody else gets the answers to their addresses.
-        let is_entry =
-            SHOWS_CLIENTS.load(Relaxed) && matches!(peer.ip, IpAddr::V4(ip) if ip.octets()[..2] == [198, 19]);
-        let client = inspect(|stack| stack.origin(self.id)).filter(|_| is_entry);
-        Ok(address::write(
-            self.family(),
-            client.filter(|it| it.ip.is_ipv4() || self.family() == AF_INET6).unwrap_or(peer),
-        ))
+        Ok(address::write(self.family(), inspect(|stack| stack.origin(self.id)).unwrap_or(peer)))
     }
 
     fn send(&self, bytes: &[u8], message: &mut Outgoing) -> Answer<usize> {
