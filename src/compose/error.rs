@@ -141,9 +141,9 @@ impl Report {
         self.warn(problem);
     }
 
-    /// Those warnings.
-    pub fn causes(&self) -> Vec<String> {
-        self.causes.borrow().iter().map(Problem::to_string).collect()
+    /// The warnings that ask for an action.
+    pub fn without_notices(&self) -> Vec<String> {
+        self.warnings.borrow().difference(&self.notices.borrow()).map(Problem::to_string).collect()
     }
 
     /// As `suggestion`, but only for the first mistakes: each search compares with all names.

@@ -121,6 +121,7 @@ fn find(project: &Project, order: &[&Service], permanent: &[&Service]) -> Vec<Gr
         // The VM is named after the first, and `lockstep forward` takes that name.
         let front = (0..members.len()).min_by_key(|&index| rank(members[index])).unwrap_or(0);
         members[..=front].rotate_right(1);
+        group.is_declared = members.iter().all(|member| member.protection.vm.is_some());
         group.services = members.into_iter().map(|member| member.name.clone()).collect();
     }
     groups.into_values().collect()

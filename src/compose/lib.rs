@@ -64,14 +64,14 @@ pub fn load(source: &Source) -> Result<Project, Error> {
 }
 
 /// Reads as much of a project as it can, to judge it and never to run it. Each service's refusals are in its
-/// [`needs`](Project::needs), and those of the whole project are returned. Its `warnings` are their likely causes.
+/// [`needs`](Project::needs), and those of the whole project are returned. Its `warnings` have no notices.
 ///
 /// # Errors
 /// If the files cannot be read or parsed, or have no services.
 pub fn survey(source: &Source) -> Result<(Project, Vec<String>), Error> {
     let report = Report::default();
     match project::read(source, &report) {
-        Ok((project, refusals)) => Ok((Project { warnings: report.causes(), ..project }, refusals)),
+        Ok((project, refusals)) => Ok((Project { warnings: report.without_notices(), ..project }, refusals)),
         fatal => report.finish(fatal).map(|(read, _)| read),
     }
 }

@@ -69,6 +69,8 @@ pub struct Group {
     pub services: Vec<String>,
     /// What they share, for people.
     pub reasons: Vec<String>,
+    /// Whether each of them asks for a shared VM, with `x-lockstep.vm`.
+    pub is_declared: bool,
 }
 
 /// A service. It has a VM of its own, unless it is in a [`Group`].

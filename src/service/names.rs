@@ -1,5 +1,6 @@
 //! What a project's services, VMs and paths are called.
 
+use std::fmt::Display;
 use std::path::Path;
 
 use lockstep_compose::{Group, Project, Service};
@@ -17,6 +18,18 @@ pub fn container_name(project: &Project, service: &Service) -> String {
 /// The services that share a VM with this one.
 pub fn group_of<'a>(project: &'a Project, service: &str) -> Option<&'a Group> {
     project.groups.iter().find(|group| group.services.iter().any(|member| member == service))
+}
+
+/// The names of all services in a service's VM.
+pub(crate) fn companions<'a>(project: &'a Project, service: &'a Service) -> &'a [String] {
+    group_of(project, &service.name).map_or(std::slice::from_ref(&service.name), |group| &group.services)
+}
+
+/// "`a`, `b` and `c`". `None`: there are no names.
+pub(crate) fn listed(names: &[impl Display]) -> Option<String> {
+    let (last, others) = names.split_last()?;
+    let others = Vec::from_iter(others.iter().map(|name| format!("`{name}`"))).join(", ");
+    Some(if others.is_empty() { format!("`{last}`") } else { format!("{others} and `{last}`") })
 }
 
 /// The name of a service's VM.

@@ -52,6 +52,19 @@ fn each_service_gets_a_line_although_one_is_refused() {
 }
 
 #[test]
+fn check_has_the_warnings_of_config_that_ask_for_an_action() {
+    let file = "services: {a: {image: x, x-Lockstep: {engine: docker}, user: $UNSET_USER, cap_drop: [ALL]}}";
+    let [of_check, of_config] = ["check", "config --quiet"].map(|words| compose(file, words).2);
+    for (warning, is_shown) in [("did you mean `x-lockstep`?", true), ("UNSET_USER", true), ("cap_drop", false)] {
+        assert_eq!(
+            [of_check.contains(warning), of_config.contains(warning)],
+            [is_shown, true],
+            "{of_check}{of_config}"
+        );
+    }
+}
+
+#[test]
 fn config_warns_of_services_that_cannot_do_their_jobs() {
     let file = "services:
   guard: {image: x, volumes: ['/var/log:/logs:ro']}

@@ -24,6 +24,7 @@ pub(super) enum Kind {
     SharedFolder,
     NetworkMount,
     CopiedFile,
+    CopiedFolder,
     Device,
     Gpu,
     Vpn,
@@ -33,6 +34,7 @@ pub(super) enum Kind {
     Privileges,
     Network,
     Dependency,
+    SharedVm,
     Database,
     Memory,
     Processor,
@@ -50,39 +52,55 @@ pub(super) struct Finding {
     /// Whether the finding rests on names, and not on a key or an observation.
     #[serde(rename = "Guess")]
     pub is_guess: bool,
+    #[serde(flatten)]
+    pub advice: Advice,
+}
+
+/// What to do about a finding.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(super) struct Advice {
     /// A sentence, without its full stop.
-    pub advice: Option<String>,
+    #[serde(rename = "Advice")]
+    pub text: String,
     /// The line of YAML in that.
+    #[serde(rename = "Line")]
     pub line: Option<String>,
 }
 
-impl Finding {
-    pub fn caveat(kind: Kind, reason: impl Into<String>) -> Self {
-        Finding { kind, severity: Severity::Caveat, reason: reason.into(), is_guess: false, advice: None, line: None }
+impl Advice {
+    pub fn say(text: impl Into<String>) -> Self {
+        Advice { text: text.into(), line: None }
     }
 
-    pub fn refusal(kind: Kind, reason: impl Into<String>) -> Self {
-        Finding { severity: Severity::Refusal, ..Finding::caveat(kind, reason) }
+    /// Advises a line of YAML, after these words.
+    pub fn write(words: &str, line: impl Into<String>) -> Self {
+        let line = line.into();
+        Advice { text: format!("{words} `{line}`"), line: Some(line) }
+    }
+
+    /// Advises to leave the service in Docker, after these words.
+    pub fn leave(words: &str) -> Self {
+        Advice::write(&format!("{words} leave it in Docker with"), STAY_IN_DOCKER)
+    }
+}
+
+impl Finding {
+    /// The `reason` says what will happen.
+    pub fn caveat(kind: Kind, reason: impl Into<String>, advice: Advice) -> Self {
+        Finding { kind, severity: Severity::Caveat, reason: reason.into(), is_guess: false, advice }
+    }
+
+    pub fn refusal(kind: Kind, reason: impl Into<String>, advice: Advice) -> Self {
+        Finding { severity: Severity::Refusal, ..Finding::caveat(kind, reason, advice) }
     }
 
     pub fn obstacle(kind: Kind, reason: impl Into<String>) -> Self {
-        let finding = Finding { severity: Severity::Obstacle, ..Finding::caveat(kind, reason) };
-        finding.write("To leave it in Docker, give it", STAY_IN_DOCKER)
-    }
-
-    /// For a refusal that has its own advice.
-    pub fn or_leave(self) -> Self {
-        self.write("Change that, or leave it in Docker with", STAY_IN_DOCKER)
+        let advice = Advice::write("To leave it in Docker, give it", STAY_IN_DOCKER);
+        Finding { severity: Severity::Obstacle, ..Finding::caveat(kind, reason, advice) }
     }
 
     pub fn guessed(self) -> Self {
         Finding { is_guess: true, ..self }
-    }
-
-    /// Advises a line of YAML, after these words.
-    pub fn write(self, words: &str, line: impl Into<String>) -> Self {
-        let line = line.into();
-        Finding { advice: Some(format!("{words} `{line}`")), line: Some(line), ..self }
     }
 }
 

@@ -9,7 +9,7 @@ use lockstep_compose::needs::{Bind, Needs};
 use lockstep_compose::{Project, Service};
 use lockstep_docker::client::{Mount, MountKind};
 
-use super::finding::{Finding, Kind};
+use super::finding::{Advice, Finding, Kind};
 use super::host::is_system_path;
 use super::programs::{Program, Role, words};
 use super::surroundings::{Surroundings, real};
@@ -22,13 +22,19 @@ const INBOX: &str = "consume consumption inbox incoming blackhole ingest scans";
 /// Words for folders that are often an application's own.
 const COLLECTION: &str = "media library photos pictures videos video documents files storage nas";
 /// Words for folders that hand files over, although the service is of use without that.
-const EXCHANGE: &str = "backup backups dump dumps export exports import watch share shares sync recordings";
+const EXCHANGE: &str = "import watch share shares sync";
+/// Words for those that the service fills for others. They also count in the plural.
+const PRODUCTS: [&str; 4] = ["backup", "dump", "export", "recording"];
+/// Words for folders of settings.
+const SETTINGS: &str = "config configs configuration conf etc settings";
 /// In a target, these mark what the service keeps for itself.
 const STATE: &str = "config configs configuration conf etc cache db database postgresql mysql metadata transcode \
                      appdata settings log logs ssl certs letsencrypt";
 const CERTIFICATES: &str = "letsencrypt acme certbot certs certificates ssl";
 const LOGS: &str = "log logs";
 const MEDIA_EXTENSIONS: &str = "mkv avi m4v m4b flac epub cbz cbr torrent nzb";
+/// Those of files that people write: settings, scripts and pages.
+const SOURCE_EXTENSIONS: &str = "conf cfg cnf ini toml yml yaml template sh sql py rb php js ts html css";
 
 /// Parts of the system that hardly change.
 const STATIC: [&str; 8] = [
@@ -52,20 +58,25 @@ fn last_part(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// Whether the first files in a directory include films, music or books.
-fn has_media(directory: &Path) -> bool {
-    let (mut ahead, mut budget) = (vec![directory.to_owned()], MAX_ENTRIES);
+/// The first files in a directory and below it.
+fn first_files(directory: &Path) -> Vec<PathBuf> {
+    let (mut ahead, mut budget, mut files) = (vec![directory.to_owned()], MAX_ENTRIES, Vec::new());
     while let Some(directory) = ahead.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten().take(budget.min(MAX_ENTRIES / 10)) {
             budget -= 1;
-            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                ahead.push(entry.path());
-            } else if entry.path().extension().is_some_and(|it| has_word(&it.to_string_lossy(), MEDIA_EXTENSIONS)) {
-                return true;
-            }
+            if entry.file_type().is_ok_and(|kind| kind.is_dir()) { &mut ahead } else { &mut files }.push(entry.path());
         }
     }
-    false
+    files
+}
+
+fn has_extension(file: &Path, list: &str) -> bool {
+    file.extension().is_some_and(|extension| has_word(&extension.to_string_lossy(), list))
+}
+
+/// Whether the first files in a directory include films, music or books.
+fn has_media(directory: &Path) -> bool {
+    first_files(directory).iter().any(|file| has_extension(file, MEDIA_EXTENSIONS))
 }
 
 /// A folder that others fill or read.
@@ -114,6 +125,51 @@ impl Folder<'_> {
             || (!is_project && has_word(&last_part(&self.bind.path), list))
     }
 
+    /// The entry of `volumes` that mounts it read-only.
+    fn read_only_line(&self) -> String {
+        format!("- {}", serde_json::Value::from(format!("{}:{}:ro", self.shown, self.bind.target).replace('$', "$$")))
+    }
+
+    /// For a folder that these `others` go on using. `they_write`: they may do more than read it.
+    fn parted_from(&self, others: &str, they_write: bool) -> Finding {
+        let incoming = they_write.then(|| format!("it will not see later changes by {others}"));
+        let outgoing = (!self.bind.read_only).then(|| format!("{others} will not see what it writes"));
+        let effects = Vec::from_iter(incoming.into_iter().chain(outgoing)).join(", and ");
+        let advice = match self.bind.read_only && !self.is_written_by_project() {
+            true => "If that matters, run `lockstep compose up -d` after each change, or",
+            false => "If that matters, exchange the files with `lockstep compose cp`, or",
+        };
+        let reason = format!("it gets only a copy of {}, so {effects}", self.shown);
+        Finding::caveat(Kind::SharedFolder, reason, Advice::leave(advice))
+    }
+
+    /// For a folder in which the service leaves files for others.
+    fn products(&self) -> Option<Finding> {
+        let product = PRODUCTS.into_iter().find(|it| !self.bind.read_only && self.is_called(&format!("{it} {it}s")))?;
+        let reason =
+            format!("no {product} will reach the host, because it writes to a volume instead of {}", self.shown);
+        let from = format!("{}:{}/.", self.service.name, self.bind.target);
+        let paths = shlex::try_join([&*from, &self.shown]).ok()?;
+        Some(Finding::caveat(
+            Kind::SharedFolder,
+            reason,
+            Advice::say(format!("Fetch them with `lockstep compose cp {paths}`")),
+        ))
+    }
+
+    /// For a writable folder whose files people edit.
+    fn edits(&self) -> Option<Finding> {
+        let files = if self.bind.read_only { Vec::new() } else { first_files(&self.real) };
+        let sources = files.iter().filter(|file| has_extension(file, SOURCE_EXTENSIONS)).count();
+        let has_settings = self.is_called(SETTINGS) || Path::new(&self.bind.target).starts_with("/etc");
+        let reason =
+            format!("later edits in {} will not reach it, because it is copied once, into a volume", self.shown);
+        let words = "Copy each with `lockstep compose cp`. If it only reads the folder, let `up` bring them: write";
+        let advice = Advice::write(words, self.read_only_line());
+        (2 * sources > files.len() || has_settings && !files.is_empty())
+            .then(|| Finding::caveat(Kind::CopiedFolder, reason, advice))
+    }
+
     fn network_mount(&self, around: &Surroundings) -> Option<Finding> {
         let (point, source) = around.network_mount(&self.real).filter(|_| !self.is_file())?;
         let reason = format!("{} has files of the network share {source}", self.shown);
@@ -135,8 +191,7 @@ impl Folder<'_> {
                     return Some(shared(format!("Docker's container `{name}` {verb} {shown} too")));
                 } else if self.real.starts_with(&source) {
                     // That may be a mere file manager, or a backup.
-                    let reason = format!("it gets a copy of {shown}, and Docker's `{name}` {verb} the original");
-                    outer = Some(Finding::caveat(Kind::SharedFolder, reason));
+                    outer = Some(self.parted_from(&format!("Docker's `{name}`"), *is_writable));
                 }
             }
         }
@@ -150,7 +205,7 @@ impl Folder<'_> {
         let reason = format!("this computer shares {} by {protocol}", self.shown);
         Some(match path.starts_with(&self.real) {
             true => shared(reason),
-            false => Finding::caveat(Kind::SharedFolder, format!("{reason}, and it gets only a copy")),
+            false => self.parted_from(&format!("the clients of this computer's {protocol}"), true),
         })
     }
 
@@ -161,7 +216,11 @@ impl Folder<'_> {
         if self.real.starts_with("/var/log") && (self.is_file() || !self.is_in_project()) {
             return Some(match *read_only || is_reader || self.is_file() || self.real == Path::new("/var/log") {
                 true => frozen(),
-                false => Finding::caveat(Kind::SharedFolder, format!("its logs no longer appear in {shown}")),
+                false => {
+                    let reason = format!("its logs will no longer appear in {shown}, because it writes to a copy");
+                    let advice = "Let it log to its standard output, which `lockstep compose logs` prints";
+                    Finding::caveat(Kind::SharedFolder, reason, Advice::say(advice))
+                }
             });
         }
         let mut others = self.project.needs.iter().filter(|(name, _)| **name != self.service.name);
@@ -175,24 +234,26 @@ impl Folder<'_> {
 
     fn certificates(&self) -> Option<Finding> {
         let has_name = has_word(&self.bind.path.to_string_lossy(), CERTIFICATES);
-        let reason = format!("certificates that are renewed in {} reach it only with `up`", self.shown);
+        let reason = format!("certificates that are renewed in {} will not reach its copy", self.shown);
+        let advice =
+            Advice::say("Run `lockstep compose up -d` after each renewal, which restarts it with the new ones");
         let is_renewed = self.bind.read_only && has_name && !self.is_own() && !self.is_written_by_project();
-        is_renewed.then(|| Finding::caveat(Kind::SharedFolder, reason).guessed())
+        is_renewed.then(|| Finding::caveat(Kind::SharedFolder, reason, advice).guessed())
     }
 
     fn file(&self, around: &Surroundings) -> Option<Finding> {
-        let Folder { bind: Bind { target, read_only, .. }, shown, .. } = self;
+        let Folder { bind: Bind { read_only, .. }, shown, .. } = self;
         if !read_only {
-            let finding = Finding::caveat(Kind::CopiedFile, format!("what it writes to {shown} is lost when it ends"));
-            let line = format!("- {}", serde_json::Value::from(format!("{shown}:{target}:ro").replace('$', "$$")));
+            let reason = format!("what it writes to {shown} is lost when it ends");
             let words = match around.network_mount(self.real.parent().unwrap_or(&self.real)) {
                 Some(_) => "If it only reads it, write",
                 None => "Mount its directory instead, or if it only reads it, write",
             };
-            return Some(finding.write(words, line));
+            return Some(Finding::caveat(Kind::CopiedFile, reason, Advice::write(words, self.read_only_line())));
         }
-        let reason = format!("its copy of {shown} does not follow what services write there");
-        self.is_written_by_project().then(|| Finding::caveat(Kind::CopiedFile, reason))
+        let reason = format!("its copy of {shown} will not follow what services write there");
+        self.is_written_by_project()
+            .then(|| Finding::caveat(Kind::CopiedFile, reason, Advice::say("Mount its directory instead")))
     }
 
     /// What the names suggest.
@@ -210,7 +271,7 @@ impl Folder<'_> {
         } else if has_word(&self.bind.target, STATE)
             && (self.is_own() || !self.program.is(Role::Library) || !is_unwritten)
         {
-            return None;
+            return self.products().or_else(|| self.edits());
         }
         let is_collection = self.is_called(COLLECTION);
         let is_foreign = !self.is_own() && (is_unwritten && is_collection || has_media(&self.real));
@@ -218,10 +279,12 @@ impl Folder<'_> {
             library()
         } else if self.program.is(Role::Library) && (!self.is_own() || is_collection || is_unwritten) {
             Some(shared(format!("it works on files in {shown} that others use too")))
-        } else if !self.is_own() || self.is_called(EXCHANGE) {
-            Some(Finding::caveat(Kind::SharedFolder, format!("others may use {shown}, and it gets only a copy")))
         } else {
-            None
+            let has_news = is_unwritten && PRODUCTS.iter().any(|it| self.is_called(&format!("{it} {it}s")));
+            let is_shared = !self.is_own() || self.is_called(EXCHANGE) || has_news;
+            self.products()
+                .or_else(|| is_shared.then(|| self.parted_from("other programs", true)))
+                .or_else(|| self.edits())
         }
     }
 
@@ -251,7 +314,11 @@ fn of_volumes(project: &Project, service: &Service, needs: &Needs, around: &Surr
         } else if volume.is_external && !around.has_asked_docker {
             let finding = match [name, &used.target].iter().any(|it| has_word(it, LIBRARY) || has_word(it, INBOX)) {
                 true => shared(format!("others use the external volume `{name}` too")),
-                false => Finding::caveat(Kind::SharedFolder, format!("no other project can share the volume `{name}`")),
+                false => Finding::caveat(
+                    Kind::SharedFolder,
+                    format!("no other project will be able to mount the volume `{name}`, because only one VM can"),
+                    Advice::leave("If one has to, join the two projects, or"),
+                ),
             };
             findings.push(finding.guessed());
         }

@@ -5,7 +5,7 @@ use std::path::Path;
 use lockstep_compose::Service;
 use lockstep_compose::needs::{Needs, advice_for_device};
 
-use super::finding::{Finding, Kind};
+use super::finding::{Advice, Finding, Kind};
 use super::programs::{Program, Role};
 
 const TUN: &str = "/dev/net/tun";
@@ -53,8 +53,9 @@ pub(super) fn findings(service: &Service, needs: &Needs, directory: &Path) -> Ve
         findings.extend(privileges(needs));
     }
     if let Some(path) = paths.iter().find(|path| is_bus(path)) {
-        let reason = format!("a copy of {} does not lead to the host, so Bluetooth and hotplug fail", path.display());
-        findings.push(Finding::caveat(Kind::Device, reason));
+        let reason =
+            format!("a copy of {} does not lead to the host, so Bluetooth and hotplug will fail", path.display());
+        findings.push(Finding::caveat(Kind::Device, reason, Advice::leave("If it needs those,")));
     }
     findings
 }
@@ -89,7 +90,7 @@ fn hardware(needs: &Needs, devices: &[&str]) -> Vec<Finding> {
     if !others.is_empty() {
         let mut finding = Finding::obstacle(Kind::Device, format!("it needs the host's {}", others.join(", ")));
         if let Some(other_way) = others.iter().find_map(|device| advice_for_device(device)) {
-            finding.advice = finding.advice.map(|advice| format!("{other_way}. {advice}"));
+            finding.advice.text.insert_str(0, &format!("{other_way}. "));
         }
         findings.push(finding);
     }
@@ -124,9 +125,12 @@ fn socket(service: &Service, program: &Program) -> Option<Finding> {
     } else if (has_socket || has_proxy) && program.is(Role::ContainerManager) {
         Some(Finding::obstacle(Kind::HostTool, format!("it manages or watches containers, but {LIMITS}")).guessed())
     } else if has_socket && program.is(Role::LabelReader) {
-        Some(Finding::caveat(Kind::DockerSocket, "its `docker.sock` lists Docker's containers only in linked networks"))
+        let reason = "its `docker.sock` lists Docker's containers only in linked networks, so it will miss all others";
+        let advice = Advice::say("If it has to find any, link their networks with `lockstep network link`");
+        Some(Finding::caveat(Kind::DockerSocket, reason, advice))
     } else {
-        has_socket.then(|| Finding::caveat(Kind::DockerSocket, format!("{LIMITS}, so it cannot manage containers")))
+        let reason = format!("{LIMITS}, so it will fail to start, stop or enter containers");
+        has_socket.then(|| Finding::caveat(Kind::DockerSocket, reason, Advice::leave("If it has to do that,")))
     }
 }
 
@@ -142,5 +146,7 @@ fn privileges(needs: &Needs) -> Option<Finding> {
         true => ("privileged", "devices of the host, mounts or firewall"),
         false => lacks.into_iter().find(|(name, _)| needs.capabilities.contains(*name))?,
     };
-    Some(Finding::caveat(Kind::Privileges, format!("it may need more for `{key}` than a VM has: no {lack}")).guessed())
+    let reason = format!("what it does with `{key}` may fail, because a VM has no {lack}");
+    let advice = Advice::leave("Try it with `lockstep compose --local up`. If it fails,");
+    Some(Finding::caveat(Kind::Privileges, reason, advice).guessed())
 }

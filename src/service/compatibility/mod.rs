@@ -30,10 +30,11 @@ use lockstep_compose::{Project, Service};
 use lockstep_docker::client::Container;
 use serde::Serialize;
 
-use self::finding::{Finding, Kind, Severity};
+use self::finding::{Advice, Finding, Kind, Severity};
 use self::surroundings::Surroundings;
 pub use self::surroundings::is_network_volume;
 use super::settings::check::check;
+use crate::names::{companions, listed};
 
 /// The findings of each service.
 type Findings<'a> = BTreeMap<&'a str, Vec<Finding>>;
@@ -62,6 +63,9 @@ pub struct Judged {
     hosts: u32,
     /// `None`: Docker does not run it, or does not tell.
     docker_bytes: Option<u64>,
+    /// The other services in its VM.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    shares_vm_with: Vec<String>,
 }
 
 impl Judged {
@@ -70,29 +74,31 @@ impl Judged {
         self.verdict != Protectability::CannotBeProtected
     }
 
-    /// The gravest findings, and then their advice. The others would only matter after those.
+    /// The gravest findings, each with its advice. The others would only matter after those.
     fn reasons(&self) -> String {
         let gravest = self.findings.first().map(|finding| finding.severity);
-        let shown = Vec::from_iter(self.findings.iter().filter(|finding| Some(finding.severity) == gravest));
-        let mut sentences = vec![Vec::from_iter(shown.iter().map(ToString::to_string)).join("; and ")];
-        for advice in shown.iter().filter_map(|finding| finding.advice.as_ref()) {
-            if !sentences.contains(advice) {
-                sentences.push(advice.clone());
-            }
+        let mut shown = Vec::from_iter(self.findings.iter().filter(|finding| Some(finding.severity) == gravest));
+        let mut parts = Vec::new();
+        while let Some(advice) = shown.first().map(|finding| &finding.advice) {
+            let reasons = Vec::from_iter(shown.extract_if(.., |it| it.advice == *advice).map(ToString::to_string));
+            parts.push(format!("{}. {}", reasons.join("; and "), advice.text));
         }
         // Paths and names come from the files, which must not be able to break a line or to control the terminal.
         let escaped = |c: char| if c.is_control() { c.escape_default().collect() } else { String::from(c) };
-        sentences.join(". ").chars().map(escaped).collect()
+        parts.join(". Also, ").chars().map(escaped).collect()
     }
 }
 
 impl fmt::Display for Judged {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: ", self.service)?;
+        let is_said = self.findings.iter().any(|finding| finding.kind == Kind::SharedVm);
+        let others = listed(&self.shares_vm_with).filter(|_| !is_said);
+        let shares = others.map(|others| format!("shares a VM with {others}, and ")).unwrap_or_default();
         match self.verdict {
             Protectability::InDocker => return write!(f, "runs in Docker, and is not protected"),
-            Protectability::Protected => write!(f, "protected. It reserves"),
-            Protectability::ProtectedBut => write!(f, "protected, but {}. It reserves", self.reasons()),
+            Protectability::Protected => write!(f, "protected. It {shares}reserves"),
+            Protectability::ProtectedBut => write!(f, "protected, but {}. It {shares}reserves", self.reasons()),
             Protectability::CannotBeProtected => {
                 write!(f, "cannot be protected, because {}. It would reserve", self.reasons())
             }
@@ -145,7 +151,7 @@ fn judge_in(project: &Project, surroundings: &Surroundings) -> Vec<Judged> {
         own.extend(size::findings(project, service, surroundings.memory.get(name).copied()));
         if service.protection.backups == Some(0) {
             let reason = "`backups: 0` leaves it without a standby, so the loss of its host interrupts it";
-            own.push(Finding::caveat(Kind::NoStandby, reason).write("Write", "x-lockstep: {backups: 1}"));
+            own.push(Finding::caveat(Kind::NoStandby, reason, Advice::write("Write", "x-lockstep: {backups: 1}")));
         }
     }
     relations::add(project, &mut findings);
@@ -163,10 +169,11 @@ fn judge_in(project: &Project, surroundings: &Surroundings) -> Vec<Judged> {
             reserved_bytes: size::reserved_bytes(service),
             hosts: 1 + service.protection.backups.unwrap_or(1),
             docker_bytes: surroundings.memory.get(&service.name).copied(),
+            shares_vm_with: companions(project, service).iter().filter(|it| **it != service.name).cloned().collect(),
         }
     };
     let in_docker = |name: &String| {
-        let (findings, reserved_bytes, hosts, docker_bytes) = Default::default();
+        let (findings, reserved_bytes, hosts, docker_bytes, shares_vm_with) = Default::default();
         Judged {
             service: name.clone(),
             verdict: Protectability::InDocker,
@@ -174,6 +181,7 @@ fn judge_in(project: &Project, surroundings: &Surroundings) -> Vec<Judged> {
             reserved_bytes,
             hosts,
             docker_bytes,
+            shares_vm_with,
         }
     };
     let mut all =
@@ -184,7 +192,8 @@ fn judge_in(project: &Project, surroundings: &Surroundings) -> Vec<Judged> {
 
 /// What `up` would refuse.
 fn refusals(project: &Project) -> Findings<'_> {
-    let refusal = |why: &str| Finding::refusal(Kind::Refused, format!("it is refused: {why}")).or_leave();
+    let refusal =
+        |why: &str| Finding::refusal(Kind::Refused, format!("it is refused: {why}"), Advice::leave("Change that, or"));
     let mut findings = Findings::new();
     for (name, needs) in &project.needs {
         findings.insert(name, needs.refusals.iter().map(|why| refusal(why)).collect());
@@ -206,8 +215,11 @@ fn refusals(project: &Project) -> Findings<'_> {
     }
     for service in services {
         if let Some(build) = service.build.as_ref().filter(|build| !build.context.is_dir()) {
-            let reason = format!("its image cannot be built here: {} is no directory", build.context.display());
-            findings.entry(&service.name).or_default().push(Finding::caveat(Kind::Refused, reason));
+            let context = build.context.display();
+            let reason =
+                format!("`up` will fail unless its image exists, because {context} is no directory to build in");
+            let advice = Advice::say("Correct `build`, or run `up` on the computer that has that directory");
+            findings.entry(&service.name).or_default().push(Finding::caveat(Kind::Refused, reason, advice));
         }
     }
     findings

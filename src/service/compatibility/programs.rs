@@ -35,15 +35,16 @@ pub(super) enum Role {
 }
 
 impl Role {
+    /// Words in the last part of a repository. `OWNER/WORD` is for a word that says nothing without its owner.
     fn names(self) -> &'static str {
         match self {
             Role::Library => {
                 "jellyfin plex pms-docker emby embyserver navidrome airsonic gonic audiobookshelf kavita komga calibre \
                  photoprism photoview stash sonarr radarr lidarr readarr whisparr bazarr mylar3 lazylibrarian \
                  unpackerr tdarr unmanic handbrake beets qbittorrent transmission deluge rtorrent rutorrent sabnzbd \
-                 nzbget slskd aria2 jdownloader pyload metube pinchflat tubearchivist syncthing resilio samba \
+                 nzbget slskd aria2 jdownloader pyload metube pinchflat tubearchivist syncthing resilio-sync samba \
                  nfs-server filebrowser sftpgo minidlna duplicati duplicacy restic backrest kopia borgmatic rclone \
-                 volume-backup"
+                 volume-backup resilio/sync"
             }
             Role::LogReader => "crowdsec promtail alloy filebeat fluent-bit fluentd vector goaccess",
             Role::Vpn => "wireguard wg-easy gluetun zerotier nordlynx netbird netclient softether ocserv strongswan",
@@ -52,7 +53,7 @@ impl Role {
                 "watchtower ouroboros portainer dockge yacht komodo periphery arcane dockhand dozzle autoheal deunhealth \
                  ofelia sablier lazytainer wud whats-up-docker diun dockcheck docker-gc cadvisor beszel-agent netdata \
                  glances telegraf promtail alloy logspout volume-backup runner act-runner woodpecker-agent wings \
-                 all-in-one coolify"
+                 all-in-one coolify portainer/agent"
             }
             Role::LabelReader => "traefik caddy-docker-proxy homepage homarr glance flame dashy uptime-kuma",
             Role::VariableReader => "acme-companion letsencrypt-nginx-proxy-companion docker-gen",
@@ -60,7 +61,7 @@ impl Role {
                 "node-exporter cadvisor netdata glances dashdot beszel-agent smartctl-exporter fail2ban \
                  firewall-bouncer keepalived zabbix-agent zabbix-agent2"
             }
-            Role::Engine => "dind kasm dockurr qemux",
+            Role::Engine => "dind kasm dockurr/windows dockurr/macos qemux/qemu virtual-dsm",
             Role::Sniffer => "watchyourlan netalertx pi-alert pialert ntopng suricata zeek dhcpd",
             Role::DatabaseTool => "adminer pgadmin pgadmin4 phpmyadmin mongo-express redisinsight exporter backup",
             Role::Proxy => "traefik caddy nginx haproxy envoy swag npmplus zoraxy cloudflared pangolin newt",
@@ -85,9 +86,11 @@ pub(super) fn words(text: &str) -> impl Iterator<Item = String> {
 
 /// The name of a service's program.
 pub(super) struct Program {
-    /// The words of its repository, each between two dashes.
+    /// The words of its repository's last part, each between two dashes.
     whole: String,
-    /// The repository's last part, or its owner if that says nothing.
+    /// The part before that. It decides nothing alone, because one owner publishes many programs.
+    owner: String,
+    /// What users call its folders: the repository's last part, or its owner if that says nothing.
     pub name: String,
 }
 
@@ -102,19 +105,26 @@ impl Program {
         let (owner, last) = image.rsplit_once('/').unwrap_or(("", image));
         let (name, tag) = last.split_once(':').unwrap_or((last, ""));
         let owner = owner.rsplit('/').next().filter(|owner| !owner.contains(['.', ':'])).unwrap_or_default();
-        let all = words(owner).chain(words(name)).chain(words(tag).filter(|word| word == "dind"));
+        let all = words(name).chain(words(tag).filter(|word| word == "dind"));
         let name = if ["server", "core", "app"].contains(&name) && !owner.is_empty() { owner } else { name };
-        Program { whole: format!("-{}-", Vec::from_iter(all).join("-")), name: name.to_lowercase() }
+        Program {
+            whole: format!("-{}-", Vec::from_iter(all).join("-")),
+            owner: owner.to_lowercase(),
+            name: name.to_lowercase(),
+        }
     }
 
     pub fn has(&self, names: &str) -> bool {
-        names.split(' ').any(|name| self.whole.contains(&format!("-{name}-")))
+        names.split(' ').any(|name| {
+            let (owner, name) = name.split_once('/').unwrap_or((&self.owner, name));
+            owner == self.owner && self.whole.contains(&format!("-{name}-"))
+        })
     }
 
     pub fn is(&self, role: Role) -> bool {
         match role {
-            Role::Vpn => (self.has(role.names()) || self.name.contains("vpn")) && !self.is(Role::VpnControl),
-            Role::VariableReader => self.has(role.names()) || self.name == "nginx-proxy",
+            Role::Vpn => (self.has(role.names()) || self.whole.contains("vpn")) && !self.is(Role::VpnControl),
+            Role::VariableReader => self.has(role.names()) || self.whole == "-nginx-proxy-",
             _ => self.has(role.names()),
         }
     }

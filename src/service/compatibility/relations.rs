@@ -1,4 +1,4 @@
-//! What follows for a service from the others: it stays in Docker with them, needs them there, or should share their VM.
+//! What follows for a service from the others: it stays in Docker with them, needs them there, or shares their VM.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,9 +7,10 @@ use lockstep_compose::{Project, Service};
 use lockstep_hypervisor::net::user::membership::check_alias;
 
 use super::Findings;
-use super::finding::{Finding, Kind, Severity};
+use super::finding::{Advice, Finding, Kind, Severity};
+use super::network::behind_proxy;
 use super::programs::{Program, Role};
-use crate::names::{group_of, shown};
+use crate::names::{companions, group_of, listed, shown};
 
 pub(super) fn add<'a>(project: &'a Project, findings: &mut Findings<'a>) {
     let staying = spread_obstacles(project, findings);
@@ -19,6 +20,7 @@ pub(super) fn add<'a>(project: &'a Project, findings: &mut Findings<'a>) {
     movable.retain(|service| !staying.contains_key(service.name.as_str()));
     for service in &movable {
         let own = findings.entry(&service.name).or_default();
+        own.extend(shared_vm(project, service));
         let left = project.in_docker.services.keys().map(|name| (name.as_str(), false));
         for (name, is_guess) in staying.iter().map(|(name, is_guess)| (*name, *is_guess)).chain(left) {
             let finding = reliance(service, &project.whole().services[name]);
@@ -26,7 +28,12 @@ pub(super) fn add<'a>(project: &'a Project, findings: &mut Findings<'a>) {
         }
         let mut awaited = service.depends_on.keys().filter(|other| !staying.contains_key(other.as_str()));
         if let Some(other) = awaited.find(|other| refused.contains(other.as_str())) {
-            own.push(Finding::caveat(Kind::Dependency, format!("it waits for `{other}`, which cannot run as written")));
+            let reason = format!("it will not start, because it waits for `{other}`, which cannot run as written");
+            own.push(Finding::caveat(
+                Kind::Dependency,
+                reason,
+                Advice::say(format!("Follow the advice for `{other}`")),
+            ));
         }
     }
     // The applications with ports get the first choice.
@@ -94,36 +101,46 @@ fn talks_to(service: &Service, other: &Service) -> bool {
 
 /// How a service relies on `other`, which stays in Docker.
 fn reliance(service: &Service, other: &Service) -> Option<Finding> {
-    let caveat = |how: &str| {
-        let reason = format!("{how} `{}`, which stays in Docker, and is lost with Docker's host", other.name);
-        Finding::caveat(Kind::Dependency, reason)
-    };
     let shares_network = other.networks.keys().any(|key| service.networks.contains_key(key));
     if Program::of(other).is(Role::Proxy)
         && shares_network
         && (expect_proxy(&service.labels) || talks_to(other, service))
     {
-        Some(caveat("its clients come through"))
+        Some(behind_proxy(&other.name))
     } else if talks_to(service, other) {
-        Some(caveat(if Program::of(other).database_port().is_some() { "it needs the database" } else { "it needs" }))
+        let (name, what) =
+            (&other.name, if Program::of(other).database_port().is_some() { "the database " } else { "" });
+        let reason =
+            format!("it needs {what}`{name}`, which stays in Docker, so it will lack that while Docker's host is down");
+        let advice = format!("Protect `{name}` too if you can, or try how it fares with `{name}` stopped");
+        Some(Finding::caveat(Kind::Dependency, reason, Advice::say(advice)))
     } else {
         // A proxy's own configuration may name it.
         let may_be_proxied =
             shares_network && service.ports.is_empty() && Program::of(service).database_port().is_none();
-        (Program::of(other).is(Role::Proxy) && may_be_proxied).then(|| caveat("its clients come through").guessed())
+        (Program::of(other).is(Role::Proxy) && may_be_proxied).then(|| behind_proxy(&other.name).guessed())
     }
 }
 
-/// "`a`, `b` and `c`". `None`: there are no names.
-fn listed(names: &[&String]) -> Option<String> {
-    let (last, others) = names.split_last()?;
-    let others = Vec::from_iter(others.iter().map(|name| format!("`{name}`"))).join(", ");
-    Some(if others.is_empty() { format!("`{last}`") } else { format!("{others} and `{last}`") })
+/// The line that lets other services join a service's VM, which keeps its name.
+fn vm_line(project: &Project, service: &Service) -> String {
+    format!("x-lockstep: {{vm: {}}}", service.protection.vm.as_ref().unwrap_or(&companions(project, service)[0]))
 }
 
-/// The names of the services in a service's VM.
-fn companions<'a>(project: &'a Project, service: &'a Service) -> &'a [String] {
-    group_of(project, &service.name).map_or(std::slice::from_ref(&service.name), |group| &group.services)
+/// Names a VM that a service shares although not all its services have asked for that.
+fn shared_vm(project: &Project, service: &Service) -> Option<Finding> {
+    let group = group_of(project, &service.name).filter(|group| !group.is_declared)?;
+    let others = listed(&Vec::from_iter(group.services.iter().filter(|name| **name != service.name)))?;
+    let reason = format!(
+        "it shares a VM with {others}, because of {}: they will have one core together, are not isolated from each \
+         other, and all restart when you change one",
+        group.reasons.join(" and ")
+    );
+    let words = format!(
+        "To keep them apart, let them have nothing in common but networks. To accept it, give {} the line",
+        listed(&group.services)?
+    );
+    Some(Finding::caveat(Kind::SharedVm, reason, Advice::write(&words, vm_line(project, service))))
 }
 
 /// Names the databases that should share an application's VM. `taken`: those that another one is to get, since two
@@ -155,9 +172,9 @@ fn database<'a>(
     }
     let databases = listed(&joining[1..])?;
     taken.extend(&members);
-    let named = members.iter().find_map(|name| project.services[*name].protection.vm.as_ref());
     let reason = format!("each query to {databases} crosses VMs, at several times the processor time and the delay");
     let words = format!("To let them share a VM, give {} the line", listed(&joining)?);
-    let line = format!("x-lockstep: {{vm: {}}}", named.unwrap_or(&application.name));
-    Some(Finding::caveat(Kind::Database, reason).write(&words, line))
+    let named = joining.iter().map(|name| &project.services[*name]).find(|it| it.protection.vm.is_some());
+    let line = vm_line(project, named.unwrap_or(application));
+    Some(Finding::caveat(Kind::Database, reason, Advice::write(&words, line)))
 }

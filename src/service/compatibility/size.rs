@@ -4,7 +4,7 @@ use indicatif::HumanBytes;
 use lockstep_compose::{Project, Service};
 
 use super::super::settings::memory_mib;
-use super::finding::{Finding, Kind};
+use super::finding::{Advice, Finding, Kind};
 use super::programs::{Program, Role};
 use crate::names::group_of;
 
@@ -36,18 +36,21 @@ pub(super) fn findings(project: &Project, service: &Service, used: Option<u64>) 
     if let Some(needed) = needed.filter(|needed| *needed > reserved) {
         let more = if used.is_some() { "uses more memory in Docker" } else { "needs more memory" };
         let reason = format!("it {more} than the {} that it would get", HumanBytes(reserved));
-        // The others in its VM may have some to spare.
-        let finding = match group_of(project, &service.name) {
-            Some(_) => Finding::caveat(Kind::Memory, reason),
-            None => Finding::refusal(Kind::Memory, reason),
-        };
         // The guest's kernel and its page cache need some too.
         let mib = needed.saturating_add(needed / 2).div_ceil(256 << 20) * 256;
-        findings.push(Finding { is_guess: used.is_none(), ..finding }.write("Add", format!("mem_limit: {mib}m")));
+        let advice = Advice::write("Add", format!("mem_limit: {mib}m"));
+        let finding = match group_of(project, &service.name) {
+            Some(_) => {
+                let reason = format!("{reason}, so it will be killed unless the others in its VM have enough to spare");
+                Finding::caveat(Kind::Memory, reason, advice)
+            }
+            None => Finding::refusal(Kind::Memory, reason, advice),
+        };
+        findings.push(Finding { is_guess: used.is_none(), ..finding });
     }
     if program.is(Role::Heavy) || program.is(Role::Large) {
-        let reason = "it needs much processor time, and a VM has one vCPU";
-        findings.push(Finding::caveat(Kind::Processor, reason).guessed());
+        let reason = "it needs much processor time, so it will be slower on the one core that a VM has";
+        findings.push(Finding::caveat(Kind::Processor, reason, Advice::leave("If it needs more,")).guessed());
     }
     findings
 }

@@ -83,7 +83,7 @@ fn what_no_vm_can_offer_is_named() {
 fn what_differs_from_docker_is_named() {
     let rows = [
         ("volumes: ['./app.conf:/app.conf']", "write `- \"./app.conf:/app.conf:ro\"`"),
-        ("volumes: ['./backups:/backups']", "others may use ./backups"),
+        ("volumes: ['./backups:/backups']", "no backup will reach the host"),
         ("image: traefik, volumes: ['/run/docker.sock:/run/docker.sock:ro']", "only in linked networks"),
         ("network_mode: host", "an address of its own"),
         ("ports: ['192.0.2.1:80:80']", "its port at 192.0.2.1"),
@@ -91,6 +91,106 @@ fn what_differs_from_docker_is_named() {
         ("x-lockstep: {backups: 0}", "1.00 GiB on one host"),
     ];
     assert_all(ProtectedBut, &Surroundings::default(), &rows);
+}
+
+#[test]
+fn a_copied_folder_says_which_files_will_not_arrive() {
+    let rows = [
+        (
+            "volumes: ['./dumps:/dumps']",
+            "no dump will reach the host, because it writes to a volume instead of ./dumps",
+        ),
+        ("volumes: ['./my dumps:/db/out']", "Fetch them with `lockstep compose cp a:/db/out/. './my dumps'`"),
+        ("volumes: ['/srv/x:/x']", "later changes by other programs, and other programs will not see what it writes"),
+        (
+            "volumes: ['./site:/import:ro']",
+            "by other programs (a guess). If that matters, run `lockstep compose up -d`",
+        ),
+    ];
+    assert_all(ProtectedBut, &Surroundings::default(), &rows);
+}
+
+#[test]
+fn edits_do_not_reach_a_writable_folder() {
+    for (files, target, is_edited) in [
+        (&["site"][..], "/etc/nginx/conf.d", true),
+        (&["configuration.yaml", "home.db", "home.log"], "/config", true),
+        (&["index.html", "a.css", "a.png"], "/usr/share/nginx/html", true),
+        (&["1.sql"], "/docker-entrypoint-initdb.d", true),
+        (&["postgresql.conf", "PG_VERSION", "postmaster.opts"], "/var/lib/postgresql/data", false),
+        (&[], "/config", false),
+    ] {
+        let verdict = |options: &str| {
+            let (directory, source) =
+                folder(&format!("services: {{a: {{image: x, volumes: ['./site:{target}{options}']}}}}"));
+            files.iter().for_each(|file| fs::write(directory.path().join("site").join(file), "").unwrap());
+            judge_in(&load(&source).unwrap(), &Surroundings::default())[0].to_string()
+        };
+        let (line, advice) = (verdict(""), format!("write `- \"./site:{target}:ro\"`"));
+        assert_eq!(
+            line.contains("but later edits in ./site will not reach it") && line.contains(&advice),
+            is_edited,
+            "{line}"
+        );
+        assert!(verdict(":ro").starts_with("a: protected. "));
+    }
+}
+
+#[test]
+fn an_owner_alone_decides_nothing() {
+    let keys = |image: &str| {
+        format!("image: {image}, cap_add: [NET_ADMIN], volumes: ['/srv/x:/x', '/run/docker.sock:/run/docker.sock']")
+    };
+    let line = |image: &str| judged(&format!("services: {{a: {{{}}}, b: {{image: x, depends_on: [a]}}}}", keys(image)));
+    let lines = |image: &str| Vec::from_iter(line(image).iter().map(Judged::to_string));
+    for image in [
+        "dockurr/chrony",
+        "qemux/tools",
+        "restic/rest-server",
+        "syncthing/discosrv",
+        "portainer/templates",
+        "percona/pmm-client",
+        "traefik/whoami",
+        "ollama/docs",
+        "myvpn/server",
+        "nginx-proxy/app",
+    ] {
+        assert_eq!(lines(image), lines("example/unknown"), "{image}");
+    }
+    for image in ["dockurr/windows", "qemux/qemu-arm", "portainer/agent", "resilio/sync"] {
+        assert_eq!(line(image)[0].verdict, CannotBeProtected, "{image}");
+    }
+}
+
+#[test]
+fn a_shared_vm_is_named_and_can_be_accepted() {
+    for (a, b, reason) in [
+        ("volumes: ['./data:/a']", "volumes: ['./data/inner:/b:ro']", "./data"),
+        ("volumes: ['v:/a']", "volumes: ['v:/b'], x-lockstep: {vm: both}", "the volume `shop_v`"),
+        ("user: a", "network_mode: 'service:a'", "the network of `a`"),
+    ] {
+        let file = format!("services: {{a: {{image: x, {a}}}, b: {{image: x, {b}}}}}\nvolumes: {{v: {{}}}}");
+        let line = judged(&file)[1].to_string();
+        assert!(
+            line.contains(&format!("but it shares a VM with `a`, because of {reason}: they will have one core")),
+            "{line}"
+        );
+        assert_eq!(after_advice(&file, &[("a", "a"), ("b", "b")]), [Protected; 2]);
+    }
+    let line = judged("x-lockstep: {vm: all}\nservices: {a: {image: x}, b: {image: x}}")[0].to_string();
+    assert_eq!(line, "a: protected. It shares a VM with `b`, and reserves 1.00 GiB on each of two hosts");
+}
+
+#[test]
+fn each_finding_is_followed_by_its_own_advice_and_no_two_advise_different_vms() {
+    let file = "services:
+  app: {image: x, volumes: ['v:/v'], depends_on: [db]}
+  db: {image: postgres}
+  proxy: {image: x, volumes: ['v:/v'], ports: [80]}
+volumes: {v: {}}";
+    let line = judged(file)[0].to_string();
+    let parts = Vec::from_iter(line.split(". Also, ").map(|part| part.contains("`x-lockstep: {vm: proxy}`")));
+    assert_eq!(parts, [true; 2], "{line}");
 }
 
 #[test]
@@ -202,7 +302,7 @@ fn after_advice(file: &str, receivers: &[(&str, &str)]) -> Vec<Protectability> {
     let mut changes = String::from("services:\n");
     for (advised, receiver) in receivers {
         let finding = &all.iter().find(|it| it.service == *advised).unwrap().findings[0];
-        let line = finding.line.as_ref().unwrap();
+        let line = finding.advice.line.as_ref().unwrap();
         changes += &format!("  {receiver}:\n    {line}\n");
     }
     fs::write(directory.path().join("compose.override.yaml"), changes).unwrap();
