@@ -16,6 +16,7 @@
 //! | [`requests`] | starts and stops VMs and services for the web page |
 //! | [`console_output`] | reads its output from its console |
 //! | [`logs`] | merges its output from the files of all agents |
+//! | `monitor` | what a project's services use, and what happens to them |
 //! | `lone` | the agent of a machine that is in no cluster |
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
 #![allow(clippy::disallowed_methods, reason = "this crate connects lockstep with the host")]
@@ -28,6 +29,8 @@ pub mod lifecycle;
 pub mod logs;
 #[cfg(feature = "full")]
 pub mod lone;
+#[cfg(feature = "full")]
+pub mod monitor;
 pub mod networks;
 pub mod orders;
 pub mod pod;

@@ -29,9 +29,6 @@ pub(super) trait Inspect: Send + Sync {
     /// A service's image and settings.
     fn definition(&self, service: &str) -> Option<(String, Program)>;
 
-    /// A service's share of the ports that the VM publishes.
-    fn ports(&self, published: &[String], service: &str) -> Vec<String>;
-
     /// The services that run.
     async fn running(&self) -> anyhow::Result<Vec<String>>;
 

@@ -2,10 +2,14 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::Context;
+use lockstep_cluster::records::listings;
 use lockstep_cluster::scheduling::advice::unreachable;
 use lockstep_health::{Problem, Subject, observe_and_assess};
 use lockstep_hypervisor::status::{GuestState, Health};
 use lockstep_operations::logs::show::{Showing, show_until};
+use lockstep_operations::monitor::Monitor;
+use lockstep_service::ports::own_ports;
 use serde::Serialize;
 
 use super::{Stack, together};
@@ -74,6 +78,7 @@ impl Stack<'_> {
     pub(super) async fn list_vms(&self, named: &[String]) -> anyhow::Result<Vec<Listed>> {
         let vms = self.vms(named)?;
         let (seen, assessment) = observe_and_assess(self.arbiter()).await?;
+        let rows = listings::table(&self.managed.writer.sessions).peek().await?;
         let of_project = assessment.about(Subject::Project(self.project.name.clone()));
         let backup_problems = Vec::from_iter(of_project.map(|finding| finding.problem.to_string()));
         let listed = |(name, service): (String, String)| {
@@ -91,6 +96,7 @@ impl Stack<'_> {
             };
             let described = ended.unwrap_or_else(|| assessment.vms[&name].state.to_string());
             let mut problems = assessment.about(Subject::Vm(name.clone())).map(|finding| &finding.problem);
+            let ports = own_ports(self.project, &service, spec, rows.get(&name));
             Some(Listed {
                 project: self.project.name.clone(),
                 service,
@@ -101,7 +107,7 @@ impl Stack<'_> {
                 safe_mode: problems.find(|it| matches!(it, Problem::SafeMode { .. })).map(Problem::to_string),
                 unreachable: unreachable(&seen.view, &name),
                 host: runner.map(|runner| runner.host.clone()),
-                ports: spec.publish.iter().map(ToString::to_string).collect(),
+                ports,
                 address: seen.addresses.get(&name).copied(),
                 backup_problems: backup_problems.clone(),
                 engine: None,
@@ -118,6 +124,28 @@ impl Stack<'_> {
         })))
         .await?;
         Ok(all)
+    }
+
+    /// The address at which a service's port is published. `protocol`: `tcp` or `udp`.
+    pub async fn published_at(&self, service: &str, port: u16, protocol: &str) -> anyhow::Result<String> {
+        let published = if self.in_docker.contains(service) {
+            self.containers(&[service.into()]).await?.iter().flat_map(|(_, container)| container.published()).collect()
+        } else {
+            let (vm, rows) = (self.vm_of(service)?, listings::table(&self.managed.writer.sessions).peek().await?);
+            own_ports(self.project, service, &self.managed.specified(&vm)?.0.is, rows.get(&vm))
+        };
+        let address = published.iter().find_map(|text| {
+            let (ports, own_protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+            ports.strip_suffix(&format!(":{port}")).filter(|_| own_protocol == protocol)
+        });
+        let address = address.with_context(|| format!("`{service}` does not publish {port}/{protocol}"))?;
+        Ok(if address.contains(':') { address.into() } else { format!("0.0.0.0:{address}") })
+    }
+
+    /// Watches the `named` services, or all.
+    pub fn monitor(&self, named: &[String]) -> anyhow::Result<Monitor> {
+        self.vms(&Vec::from_iter(named.iter().filter(|it| !self.in_docker.contains(*it)).cloned()))?;
+        Ok(Monitor::new(&self.managed, &self.project.name, named, &self.in_docker))
     }
 
     /// Prints the output of a service in this VM.

@@ -67,15 +67,4 @@ impl Stack<'_> {
         }
         Ok(())
     }
-
-    /// The address at which a service's port is published. `protocol`: `tcp` or `udp`.
-    pub fn published_at(&self, service: &str, port: u16, protocol: &str) -> anyhow::Result<String> {
-        let vm = self.vm_of(service)?;
-        let spec = self.managed.specified(&vm)?.0.is;
-        let publish =
-            self.life_cycle(&vm)?.ports(&Vec::from_iter(spec.publish.iter().map(ToString::to_string)), service);
-        let address = publish.iter().find_map(|text| text.strip_suffix(&format!(":{port}/{protocol}")));
-        let address = address.with_context(|| format!("`{service}` does not publish {port}/{protocol}"))?;
-        Ok(if address.contains(':') { address.into() } else { format!("0.0.0.0:{address}") })
-    }
 }

@@ -392,7 +392,8 @@ impl<'a> Settings<'a> {
                 .keys()
                 .map(|key| project.networks[key].name.clone())
                 .collect(),
-            ports: exposed.chain(published).collect(),
+            ports: exposed.chain(published.clone()).collect(),
+            published: self.is_container().then(|| published.collect()),
             has_health_check: self.has_health_check,
             has_socket: !docker_sockets.is_empty(),
             socket_shows_all: self.service.socket_shows_all,

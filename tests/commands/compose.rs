@@ -142,6 +142,8 @@ fn a_connection_between_services_survives_the_loss_of_each_host() {
     eventually("all is protected", || has_healed(&computers).then_some(()));
     assert_eq!(computers.run("you", "lockstep compose up -d").matches("nothing changes").count(), 2);
     client.adds_to(&mut count);
+    let events = computers.run("you", "lockstep compose events --since 1d --until 0s cache");
+    assert!(events.contains(" took-over counter-cache (service=cache, ") && !events.contains(" die "), "{events}");
     // The times of these lines may have been lost with the hosts' power.
     let logs = computers.run("you", "lockstep logs -t --since 1d counter-cache");
     println!("{logs}");

@@ -92,6 +92,105 @@ fn top_images_and_exec_show_what_runs_alone_and_in_a_pod() {
     assert!(user.gets("compose images two").0.starts_with("CONTAINER  REPOSITORY  TAG  PLATFORM     IMAGE ID"));
 }
 
+fn objects(user: &User, words: &str) -> Vec<Value> {
+    user.gets(words).0.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+#[test]
+fn ps_and_port_give_each_service_its_own_ports_without_the_files() {
+    let project = project("");
+    let user = &project.0;
+    let services = ["db: volumes: [v:/v], expose: [80]", "web: volumes: [v:/v], ports: ['127.0.0.1::80']"];
+    define(user, &services);
+    user.gets("compose up -d");
+    let address = user.gets("compose port web 80").0;
+    let has_own_ports = || {
+        let ports =
+            Vec::from_iter(objects(user, "compose -p shop ps --format json").iter().map(|it| it["Ports"].clone()));
+        assert_eq!(ports, [json!([]), json!([format!("{}:80/tcp", address.trim())])]);
+        assert_eq!(user.gets("compose -p shop port web 80").0, address);
+        user.is_refused("compose -p shop port db 80", "`db` does not publish 80/tcp");
+    };
+    // An edit counts only after `up`.
+    define(user, &["db: volumes: [v:/v], ports: [80]", "web: volumes: [v:/v]"]);
+    has_own_ports();
+    std::fs::remove_file(user.home.path().join("compose.yaml")).unwrap();
+    has_own_ports();
+    define(user, &services);
+}
+
+#[test]
+fn stats_has_each_service_of_a_shared_vm() {
+    let project = project("");
+    let user = &project.0;
+    // Processes that have ended count too.
+    let busy = "busy: volumes: [v:/v], command: sh -c 'while :; do md5sum /bin/sh >/dev/null; done'";
+    let large = "large: volumes: [v:/v], command: sh -c 'dd if=/dev/zero bs=64M count=1 | sleep 999'";
+    define(user, &["alone: user: app", busy, "job: volumes: [v:/v], command: 'true'", large]);
+    user.gets("compose up -d");
+    user.gets("compose exec large dd if=/dev/zero of=/v/file bs=1000 count=2000");
+    let number = |row: &Value, field: &str, unit: &str| {
+        row[field].as_str().unwrap().split_once(unit).and_then(|(number, _)| number.parse::<f64>().ok())
+    };
+    let rows = eventually("all have their figures", || {
+        let rows = objects(user, "compose stats --no-stream --format json");
+        println!("{rows:?}");
+        let is_ready =
+            number(&rows[2], "MemUsage", "MiB") >= Some(64.0) && number(&rows[1], "CPUPerc", "%") > Some(10.0);
+        is_ready.then_some(rows)
+    });
+    let [alone, busy, large] = &rows[..] else { panic!("{rows:?}") };
+    assert_eq!([&alone["Service"], &busy["Service"], &large["Service"]], ["alone", "busy", "large"]);
+    assert_eq!([number(alone, "CPUPerc", "%"), number(large, "CPUPerc", "%")], [Some(0.0); 2]);
+    assert_eq!([&alone["PIDs"], &large["PIDs"], &large["NetIO"]], ["1", "3", "-- / --"]);
+    assert!(number(busy, "MemPerc", "%").unwrap() < 10.0 && number(alone, "MemPerc", "%").is_some());
+    let text = |row: &Value, field: &str| row[field].as_str().unwrap().to_owned();
+    assert!(text(large, "MemUsage").ends_with(" / 272.00MiB") && !text(alone, "NetIO").contains("--"));
+    assert!(text(large, "BlockIO").ends_with("MB") && text(busy, "BlockIO").ends_with(" / 0B"));
+
+    user.gets("compose stop alone");
+    let table = user.gets("compose stats --no-stream --all job alone").0;
+    let lines = Vec::from_iter(table.lines().map(|line| Vec::from_iter(line.split_whitespace().skip(1)).join(" ")));
+    assert_eq!(lines[1..], ["alone", "job"].map(|name| format!("{name} -- -- / -- -- -- / -- -- / -- --")), "{table}");
+    user.is_refused("compose stats missing", "no service");
+}
+
+#[test]
+fn logs_end_at_a_time_and_events_tell_each_start_and_end() {
+    let project = project("");
+    let user = &project.0;
+    let ticks = "command: sh -c 'for n in $$(seq 9999); do echo $$n; sleep 0.2; done'";
+    let job = "job: command: sh -c 'sleep 1; exit 0', volumes: [v:/v]";
+    define(user, &[&format!("alone: {ticks}"), job, &format!("shared: {ticks}, volumes: [v:/v]")]);
+    user.gets("compose up -d");
+    for (command, service) in [("logs", "shop-alone"), ("compose logs --no-log-prefix", "shared")] {
+        let third = eventually("three lines", || {
+            Some(user.gets(&format!("{command} -t {service}")).0.lines().nth(2)?.to_owned())
+        });
+        let time = third.split(' ').next().unwrap();
+        for follow in ["", " -f"] {
+            assert_eq!(user.gets(&format!("{command}{follow} --until {time} {service}")).0, "1\n2\n3\n");
+        }
+        // The command ends although the service does not.
+        assert_ne!(user.gets(&format!("{command} -f --tail 1 --until=-2s {service}")).0, "");
+    }
+
+    user.gets("compose kill alone");
+    user.gets("compose start alone");
+    let actions = |service: &str| {
+        let events = objects(user, &format!("compose events --json --since 1h --until 0s {service}"));
+        assert!(
+            events.iter().all(|it| it["service"] == service && it["attributes"]["image"] == "busybox:1"),
+            "{events:?}"
+        );
+        Vec::from_iter(events.iter().map(|it| json!([it["action"], it["attributes"]["exitCode"]])))
+    };
+    assert_eq!(actions("alone"), [json!(["start", null]), json!(["die", "137"]), json!(["start", null])]);
+    assert_eq!(actions("job"), [json!(["start", null]), json!(["die", "0"])]);
+    assert_eq!(actions("shared"), [json!(["start", null])]);
+    assert_eq!(user.gets("compose events --until=-1s").0, "");
+}
+
 #[test]
 fn up_exits_with_the_status_of_a_service() {
     let project = project("");

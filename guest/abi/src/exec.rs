@@ -177,6 +177,10 @@ pub mod pod {
     /// Answers with a line for each process of a container, and with no status. Single spaces separate its number, that
     /// of its parent, its user, its age and its processor time in milliseconds, its terminal or `?`, and its command.
     pub const PROCESSES: &str = "processes";
+    /// Answers with one line about a container, and with no status. Single spaces separate the guest's clock and the
+    /// container's processor time in nanoseconds, the bytes of its processes' memory, the number of its threads, and
+    /// the bytes that it has read from the disk and written to it.
+    pub const USAGE: &str = "usage";
     /// Runs the program of the other fields without streams, and answers as soon as it is loaded. It is an order, so that
     /// an earlier kernel refuses it.
     pub const DETACH: &str = "detach";

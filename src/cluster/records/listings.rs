@@ -30,6 +30,9 @@ pub struct Listing {
     pub networks: BTreeSet<String>,
     /// Each as `PORT[-PORT][/PROTOCOL]`.
     pub ports: BTreeSet<String>,
+    /// Those that it publishes, if it shares its VM. `None`: it does not, or release 0.8 has written the table.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub published: Option<BTreeSet<String>>,
     /// Whether the service or its image has a health check.
     pub has_health_check: bool,
     /// Whether the service mounts `docker.sock` itself.
@@ -57,6 +60,11 @@ impl Listing {
             Some((first.parse().ok()?..=last.parse().ok()?).map(move |port| (port, protocol.to_lowercase())))
         });
         ranges.flatten().take(MAX_PORTS).collect()
+    }
+
+    /// Whether this port is the service's, if its VM publishes it.
+    pub fn publishes(&self, port: u16, protocol: &str) -> bool {
+        self.published.as_ref().unwrap_or(&self.ports).contains(&format!("{port}/{protocol}"))
     }
 
     /// Whether its socket shows the other service.

@@ -73,7 +73,7 @@ impl Container {
 
     /// The hosts' addresses and ports that lead to one of its ports.
     fn bindings(&self, port: u16, protocol: &str) -> Vec<(IpAddr, u16)> {
-        let bindings = self.published.iter().filter_map(|ports| {
+        let bindings = self.published.iter().filter(|_| self.listing.publishes(port, protocol)).filter_map(|ports| {
             let (_, outer, _) = ports.pairs().find(|(own, _, inner)| *inner == port && own.to_string() == protocol)?;
             Some((ports.ip().unwrap_or(Ipv4Addr::UNSPECIFIED.into()), outer))
         });

@@ -3,10 +3,10 @@
 //! It does so through the `docker` command, which knows `DOCKER_HOST`, contexts, TLS and SSH, and negotiates the API's
 //! version. All calls block.
 
+mod monitoring;
 mod objects;
 mod orders;
 
-use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -15,11 +15,11 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+pub use monitoring::{ServiceEvent, Statistics, time_option};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 pub use objects::*;
 pub use orders::Info;
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::links::STAND_IN_LABEL;
@@ -114,26 +114,6 @@ impl Engine {
     /// All images of the engine.
     pub fn images(&self) -> anyhow::Result<Vec<Image>> {
         self.inspect_all("image", &["--no-trunc"])
-    }
-
-    /// The bytes that a running container needs now. Unlike `docker stats`, this leaves out all of the page cache.
-    /// `None`: the engine does not account for memory.
-    pub fn memory_use(&self, container: &Container) -> anyhow::Result<Option<u64>> {
-        #[derive(Deserialize)]
-        struct Statistics {
-            memory_stats: Memory,
-        }
-        #[derive(Deserialize)]
-        struct Memory {
-            usage: Option<u64>,
-            #[serde(default)]
-            stats: BTreeMap<String, u64>,
-        }
-        let path = format!("/containers/{}/stats?stream=false&one-shot=true", container.id);
-        let Memory { usage, stats } = self.get::<Statistics>(&path)?.memory_stats;
-        // The first name is that of cgroups v1.
-        let cache = |list| stats.get(&format!("total_{list}")).or_else(|| stats.get(list)).copied().unwrap_or(0);
-        Ok(usage.map(|usage| usage.saturating_sub(cache("active_file") + cache("inactive_file"))))
     }
 
     /// The output of a command that only asks.

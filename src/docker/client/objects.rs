@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::links::or_empty;
 pub use crate::links::{PROJECT_LABEL, SERVICE_LABEL};
 
-const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
+pub(super) const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 
 fn without_slash<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     Ok(String::deserialize(deserializer)?.trim_start_matches('/').into())

@@ -127,6 +127,12 @@ impl Event {
         Event { what, reason: Some(format!("service `{name}`{end}")), ..Event::default() }
     }
 
+    /// The service of a shared VM that the event is about, and how it has ended. Records have both only as text.
+    pub fn service(&self) -> Option<(&str, &str)> {
+        let (name, end) = self.reason.as_ref()?.strip_prefix("service `")?.split_once('`')?;
+        Some((name, end.trim_start()))
+    }
+
     /// Whether the VM would be lost if this host failed after this event.
     pub fn leaves_unprotected(&self) -> bool {
         matches!(self.what, What::Started | What::Alone | What::TookOver)

@@ -7,7 +7,7 @@ use lockstep_admin::lookup::{Access, Target};
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_hypervisor::process::runtime;
 use lockstep_operations::console_output::ConsoleOutput;
-use lockstep_operations::logs::show::{Printer, Showing, parse_since, show};
+use lockstep_operations::logs::show::{Printer, Showing, parse_time, show};
 use lockstep_operations::orders::Managed;
 
 use super::args::hosts::Hosts;
@@ -38,8 +38,11 @@ pub(super) struct ShowArgs {
     #[arg(long, short)]
     timestamps: bool,
     /// Leave out older lines: a time ago (10m), a date in local time or with a zone (2026-12-24T18:00Z), or seconds since 1970
-    #[arg(long, value_name = "TIME", value_parser = parse_since)]
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
     since: Option<u64>,
+    /// Leave out newer lines, and follow only until then: as for --since, or a time ahead (--until=-10m)
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    until: Option<u64>,
 }
 
 fn lines(text: &str) -> Result<usize, String> {
@@ -47,10 +50,10 @@ fn lines(text: &str) -> Result<usize, String> {
 }
 
 impl From<ShowArgs> for Showing {
-    fn from(ShowArgs { follow, tail, timestamps, since }: ShowArgs) -> Self {
+    fn from(ShowArgs { follow, tail, timestamps, since, until }: ShowArgs) -> Self {
         let mut showing = Showing::default();
         (showing.follows, showing.tail) = (follow, Some(tail).filter(|lines| *lines < usize::MAX));
-        (showing.has_times, showing.since_ns) = (timestamps, since);
+        (showing.has_times, showing.since_ns, showing.until_ns) = (timestamps, since, until);
         showing
     }
 }
@@ -75,7 +78,7 @@ pub fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
         let hosts = target.follow().await?;
         ensure!(
             !showing.needs_times(),
-            "--timestamps and --since are for a VM that agents boot, or of `run -d`: only they store times"
+            "--timestamps, --since and --until are for a VM that agents boot, or of `run -d`: only they store times"
         );
         let lines = showing.tail.unwrap_or(usize::MAX);
         let (mut console, pieces) = ConsoleOutput::attach_to(target.registered_name(), hosts, lines).await?;

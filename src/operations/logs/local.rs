@@ -15,7 +15,7 @@ use super::{Reader, keep_last_lines, merge};
 pub async fn show(run: &RunDirectory, showing: &Showing) -> anyhow::Result<()> {
     let (mut reader, mut printer, mut tail) = (Reader::new(""), Printer::new(showing), showing.tail);
     loop {
-        let is_last = !showing.follows || run.has_ended();
+        let is_last = !showing.awaits_more() || run.has_ended();
         let mut pieces = read_new(&run.output(), &mut reader)?;
         if let Some(lines) = tail.take() {
             keep_last_lines(&mut pieces, lines);

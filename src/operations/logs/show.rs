@@ -20,6 +20,8 @@ use crate::orders::Managed;
 pub(super) const PAUSE: Duration = Duration::from_millis(250);
 /// How long after the end of a guest `lockstep update` may take to let the next one boot.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a line or an event may take to be stored.
+const STORED_WITHIN_NS: u64 = 1_000_000_000;
 /// A longer line with a prefix is printed in parts, in bytes.
 const LONGEST_LINE: usize = 16 << 10;
 
@@ -32,6 +34,8 @@ pub struct Showing {
     pub tail: Option<usize>,
     /// Only lines from this time on, in nanoseconds since 1970 UTC.
     pub since_ns: Option<u64>,
+    /// Only lines up to this time, at which following ends too.
+    pub until_ns: Option<u64>,
     /// Whether each line begins with its time.
     pub has_times: bool,
     /// What comes before that. With it, only whole lines are printed, so that several VMs can share a terminal.
@@ -43,15 +47,27 @@ pub struct Showing {
 impl Showing {
     /// Whether the times of the lines matter.
     pub fn needs_times(&self) -> bool {
-        self.has_times || self.since_ns.is_some()
+        self.has_times || self.since_ns.is_some() || self.until_ns.is_some()
+    }
+
+    /// Whether lines that are yet to be stored may have to be printed.
+    pub fn awaits_more(&self) -> bool {
+        self.follows && !self.until_ns.is_some_and(is_past)
     }
 }
 
-/// Parses a value of `--since` as Docker does, into nanoseconds since 1970 UTC.
-pub fn parse_since(text: &str) -> Result<u64, String> {
+/// Whether all that has happened up to this time has been stored.
+pub(crate) fn is_past(time_ns: u64) -> bool {
+    wall_clock_ns() > time_ns.saturating_add(STORED_WITHIN_NS)
+}
+
+/// Parses a value of `--since` or `--until` as Docker does, into nanoseconds since 1970 UTC.
+pub fn parse_time(text: &str) -> Result<u64, String> {
     let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     let nanoseconds = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
     let ago = || humantime::parse_duration(text).ok().map(|ago| wall_clock_ns().saturating_sub(nanoseconds(ago)));
+    let ahead =
+        || Some(wall_clock_ns().saturating_add(nanoseconds(humantime::parse_duration(text.strip_prefix('-')?).ok()?)));
     let date = || {
         let text = text.replacen(' ', "T", 1);
         let formats = ["%FT%T%.f", "%FT%R"];
@@ -61,8 +77,9 @@ pub fn parse_since(text: &str) -> Result<u64, String> {
         let time = zoned.or_else(|| Some(local?.and_local_timezone(Local).earliest()?.fixed_offset()))?;
         Some(time.timestamp_nanos_opt()?.max(0).unsigned_abs())
     };
-    let wrong = "write a time ago (10m), a date (2026-12-24, 2026-12-24T18:00:00Z), or seconds since 1970";
-    seconds.map(nanoseconds).or_else(ago).or_else(date).ok_or_else(|| wrong.into())
+    let wrong =
+        "write a time ago (10m) or ahead (-10m), a date (2026-12-24, 2026-12-24T18:00:00Z), or seconds since 1970";
+    seconds.map(nanoseconds).or_else(ago).or_else(ahead).or_else(date).ok_or_else(|| wrong.into())
 }
 
 /// The lines of one stream.
@@ -70,6 +87,8 @@ pub fn parse_since(text: &str) -> Result<u64, String> {
 struct Lines {
     /// Whether the line that has begun is shown. `None`: none has begun.
     is_shown: Option<bool>,
+    /// Whether the last line with a known time was too new. Those without one that follow it are too.
+    is_too_new: bool,
     /// What is ready to be printed, and the start of a line that waits for its end.
     text: Vec<u8>,
 }
@@ -79,7 +98,10 @@ impl Lines {
     fn add(&mut self, showing: &Showing, bytes: &[u8], wall_ns: impl FnOnce() -> Option<u64>) {
         let is_shown = *self.is_shown.get_or_insert_with(|| {
             let wall_ns = wall_ns();
-            if wall_ns.zip(showing.since_ns).is_some_and(|(wall_ns, since_ns)| wall_ns < since_ns) {
+            if let Some((wall_ns, until_ns)) = wall_ns.zip(showing.until_ns) {
+                self.is_too_new = wall_ns > until_ns;
+            }
+            if self.is_too_new || wall_ns.zip(showing.since_ns).is_some_and(|(wall_ns, since_ns)| wall_ns < since_ns) {
                 return false;
             }
             self.text.extend(showing.prefix.bytes());
@@ -211,7 +233,7 @@ pub async fn show_until(
     let (mut reader, mut printer) = (Reader::new(name), Printer::new(showing));
     reader.times = showing.needs_times().then(Vec::new);
     let mut view = managed.view()?;
-    let mut is_done = has_ended().await;
+    let (mut is_done, mut awaits_more) = (has_ended().await, showing.awaits_more());
     let mut listing = Listing::with(&view, name, is_done).await;
     let failures: Vec<String> = listing.failures.iter().map(|(host, why)| format!("{host}: {why}")).collect();
     ensure!(listing.answers > 0, "no agent gives the output of `{name}`. {}", failures.join("; "));
@@ -221,7 +243,7 @@ pub async fn show_until(
     if let Some(lines) = showing.tail.filter(|_| showing.container.is_none()) {
         printer.print(reader.tail(&listing, lines, usize::MAX).await?, Some(&reader))?;
         // What the guest has written meanwhile would be more lines than were asked for.
-        if !showing.follows {
+        if !awaits_more {
             return printer.end_lines();
         }
     }
@@ -234,7 +256,7 @@ pub async fn show_until(
             has_run = Some(Instant::now());
         }
         let is_updated = has_changes(&view, name) && has_run.is_some_and(|at| at.elapsed() < UPDATE_TIMEOUT);
-        let follows = showing.follows && (is_updated || !is_over);
+        let follows = awaits_more && (is_updated || !is_over);
         match reader.next(&listing).await {
             Ok(Some(pieces)) => {
                 if let Some(container) = &showing.container
@@ -264,7 +286,7 @@ pub async fn show_until(
         tokio::time::sleep(PAUSE).await;
         // The agents answer without the arbiters too.
         view = managed.view().unwrap_or(view);
-        is_done = has_ended().await;
+        (is_done, awaits_more) = (has_ended().await, showing.awaits_more());
         listing = Listing::with(&view, name, is_done).await;
     }
 }
@@ -294,11 +316,21 @@ mod tests {
     }
 
     #[test]
+    fn until_hides_newer_lines_and_those_without_a_time_that_follow_them() {
+        let (showing, mut lines) = (Showing { until_ns: Some(5), ..Showing::default() }, Lines::default());
+        for (line, wall_ns) in [("a\n", None), ("b\n", Some(5)), ("c\n", None), ("d\n", Some(6)), ("e\n", None)] {
+            lines.add(&showing, line.as_bytes(), || wall_ns);
+        }
+        assert_eq!(lines.take_ready(&showing), b"a\nb\nc\n");
+        assert!(parse_time("-1h").unwrap() > parse_time("0s").unwrap());
+    }
+
+    #[test]
     fn since_takes_the_forms_that_docker_does() {
         let forms = ["86400", "1970-01-02T00:00:00Z", "1970-01-02T02:00+02:00", "1970-01-02 00:00:00.000Z"];
-        assert_eq!(forms.map(parse_since), [const { Ok(86_400_000_000_000) }; 4]);
-        assert_eq!(parse_since("2026-12-24"), parse_since("2026-12-24T00:00"));
-        assert!(parse_since("1h30m").unwrap() < parse_since("1h").unwrap());
-        assert!(["", "yesterday", "-5", "2026-13-01"].iter().all(|text| parse_since(text).is_err()));
+        assert_eq!(forms.map(parse_time), [const { Ok(86_400_000_000_000) }; 4]);
+        assert_eq!(parse_time("2026-12-24"), parse_time("2026-12-24T00:00"));
+        assert!(parse_time("1h30m").unwrap() < parse_time("1h").unwrap());
+        assert!(["", "yesterday", "-5", "2026-13-01"].iter().all(|text| parse_time(text).is_err()));
     }
 }

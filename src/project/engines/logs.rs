@@ -1,10 +1,12 @@
 //! Prints the output of containers in the form of that of VMs. `docker compose logs --follow` would never end.
 
+use std::cell::Cell;
 use std::io::{self, Write};
 use std::process::Stdio;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use lockstep_docker::client::Container;
+use lockstep_docker::client::{Container, time_option};
 use lockstep_hypervisor::output;
 use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_operations::logs::show::Showing;
@@ -16,8 +18,16 @@ use crate::Stack;
 
 /// A longer line is broken.
 const LONGEST_LINE: u64 = 1 << 20;
+/// After the time of `--until`, a silence of this length ends the output.
+const SILENCE: Duration = Duration::from_secs(2);
 
-async fn copy_lines(from: impl AsyncRead + Unpin, prefix: &str, mut to: impl Write) -> anyhow::Result<()> {
+/// `copied_at` is set after each line.
+async fn copy_lines(
+    from: impl AsyncRead + Unpin,
+    prefix: &str,
+    mut to: impl Write,
+    copied_at: &Cell<Instant>,
+) -> anyhow::Result<()> {
     let mut from = BufReader::new(from);
     loop {
         let mut line = prefix.as_bytes().to_vec();
@@ -26,22 +36,37 @@ async fn copy_lines(from: impl AsyncRead + Unpin, prefix: &str, mut to: impl Wri
         }
         line.extend((!prefix.is_empty() && !line.ends_with(b"\n")).then_some(b'\n'));
         to.write_all(&line).and(to.flush()).map_err(output::failed)?;
+        copied_at.set(Instant::now());
     }
 }
 
 /// Prints until the container stops. Returns whether `docker logs` has succeeded.
 async fn show(id: &str, showing: &Showing) -> anyhow::Result<bool> {
     let mut command = Command::new("docker");
-    command.arg("logs").args(showing.follows.then_some("--follow")).args(showing.has_times.then_some("--timestamps"));
+    let follows = showing.awaits_more();
+    command.arg("logs").args(follows.then_some("--follow")).args(showing.has_times.then_some("--timestamps"));
     command.args(showing.tail.map(|lines| format!("--tail={lines}")));
-    command.args(showing.since_ns.map(|ns| format!("--since={}.{:09}", ns / 1_000_000_000, ns % 1_000_000_000)));
+    command.args(showing.since_ns.map(|ns| time_option("since", ns)));
+    command.args(showing.until_ns.map(|ns| time_option("until", ns)));
     command.arg(id).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn().context("cannot start `docker`")?;
     let (lines, errors) = child.stdout.take().zip(child.stderr.take()).expect("they are piped");
-    tokio::try_join!(
-        copy_lines(lines, &showing.prefix, io::stdout()),
-        copy_lines(errors, &showing.prefix, io::stderr())
-    )?;
+    let copied_at = Cell::new(Instant::now());
+    let copy = futures_util::future::try_join(
+        copy_lines(lines, &showing.prefix, io::stdout(), &copied_at),
+        copy_lines(errors, &showing.prefix, io::stderr(), &copied_at),
+    );
+    // Docker would go on until the container writes a line that is too new.
+    let time_is_up = async {
+        while showing.awaits_more() || copied_at.get().elapsed() < SILENCE {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        copied = copy => copied?,
+        () = time_is_up, if follows && showing.until_ns.is_some() => return Ok(true),
+    };
     // Ctrl-C reaches it too, while an attached `up` goes on.
     Ok(child.wait().await?.code().is_none_or(|code| code == 0 || code > 128))
 }
@@ -59,7 +84,7 @@ impl Stack<'_> {
             let has_succeeded = show(&id, &showing).await?;
             (showing.since_ns, showing.tail) = (Some(wall_clock_ns()), None);
             ensure!(has_succeeded, "Docker does not give the output of `{name}`");
-            if !showing.follows {
+            if !showing.awaits_more() {
                 return Ok(());
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -36,10 +36,6 @@ impl Inspect for Alone<'_> {
         Some((guest.image.as_ref()?.origin.clone()?, guest.program().clone()))
     }
 
-    fn ports(&self, published: &[String], _: &str) -> Vec<String> {
-        published.to_vec()
-    }
-
     async fn running(&self) -> anyhow::Result<Vec<String>> {
         let state = self.stack.state_of(self.vm)?;
         let service = state.runner().and(state.program().own_service());

@@ -73,14 +73,6 @@ impl Inspect for InPod<'_> {
         Some((container.image?, container.program))
     }
 
-    fn ports(&self, published: &[String], service: &str) -> Vec<String> {
-        let Some(service) = self.stack.project.services.get(service) else { return published.to_vec() };
-        // No two services publish the same port of the guest.
-        let ends =
-            service.ports.iter().map(|port| format!(":{}/{}", port.target, if port.is_udp { "udp" } else { "tcp" }));
-        published.iter().filter(|text| ends.clone().any(|end| text.ends_with(&end))).cloned().collect()
-    }
-
     async fn running(&self) -> anyhow::Result<Vec<String>> {
         if self.stack.state_of(self.vm)?.runner().is_none() {
             return Ok(Vec::new());
@@ -118,7 +110,6 @@ impl Inspect for InPod<'_> {
             }
             let Some(container) = self.containers.iter().find(|it| it.name == entry.service) else { continue };
             (entry.image, entry.health) = (container.image.clone().unwrap_or_default(), None);
-            entry.ports = self.ports(&entry.ports, &entry.service);
             match answer.as_ref().map(|all| all.iter().find(|status| status.name == entry.service)) {
                 Ok(status) => status.into_iter().for_each(|status| entry.of_container(status)),
                 Err(error) => entry.status = format!("unknown: {error}"),

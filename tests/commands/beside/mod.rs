@@ -128,6 +128,11 @@ volumes: {{rows: , files: }}",
     assert_eq!(running(), "app db proxy");
     assert_eq!(shop.run("lockstep compose logs").matches("| ready").count(), 4);
     assert_eq!(shop.run("lockstep compose top").matches("sleep 9999\n").count(), 3);
+    assert_eq!(shop.run("lockstep compose logs --follow --until=-1s").matches("| ready").count(), 4);
+    assert_eq!(shop.run("lockstep compose logs --follow --until 1h"), "");
+    shop.says("cd /; lockstep compose -p shop port db 80", "0.0.0.0:8081");
+    let stats = shop.run("lockstep compose stats --no-stream");
+    assert!(stats.lines().count() == 1 + 3 && stats.matches('%').count() == 2 * (1 + 3), "{stats}");
     assert_eq!(shop.run("lockstep compose images").lines().count(), 1 + 5);
     assert_eq!(shop.run("lockstep compose port db 80"), "0.0.0.0:8081\n");
     assert_eq!(shop.run("lockstep compose config --services").lines().count(), 5);
@@ -140,6 +145,9 @@ volumes: {{rows: , files: }}",
         "leaves out what Docker runs, with its data: `db`, `proxy`, `warm`",
     );
 
+    let mut events = shop.0.start("a", "cd /srv/shop; exec lockstep compose events --since 1h app proxy");
+    events.line_with("container health_status: healthy shop-app (service=app, ");
+    events.line_with("(service=proxy, image=app:1, name=shop-proxy-1)");
     let start_of_proxy = || shop.run("docker inspect --format '{{.State.StartedAt}}' shop-proxy-1");
     let before = start_of_proxy();
     shop.run("lockstep compose restart app");
@@ -157,6 +165,18 @@ volumes: {{rows: , files: }}",
     shop.run("lockstep compose up --exit-code-from warm warm");
 
     shop.run("lockstep compose down --volumes");
+    let actions = |service: &str| {
+        let output = events.output();
+        let own = output.lines().filter(|line| line.contains(&format!("(service={service},")));
+        let actions = own.filter_map(|line| line.split(' ').nth(3));
+        Vec::from_iter(actions.filter(|it| ["create", "start", "die", "destroy"].contains(it))).join(" ")
+    };
+    let of_app = "start die start die start die destroy create start die destroy";
+    support::eventually("the last events", || {
+        println!("{}", events.output());
+        (actions("app") == of_app && actions("proxy") == "create start die start die destroy").then_some(())
+    });
+    assert!(!events.output().contains("service=db"));
     assert_eq!(shop.in_docker(), [""; 0]);
     assert_eq!(shop.run("lockstep compose ls --all --quiet; lockstep network list --json"), "");
 }

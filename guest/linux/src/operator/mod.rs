@@ -8,6 +8,7 @@ pub mod pod;
 mod processes;
 mod session;
 mod unsaved;
+mod usage;
 
 use alloc::rc::Rc;
 use core::sync::atomic::{AtomicBool, Ordering::Relaxed};

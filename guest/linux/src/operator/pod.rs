@@ -23,7 +23,7 @@ use lockstep_runtime::single::Single;
 
 use super::health::{self, Check};
 use super::launch::{self, Command, Failure};
-use super::{machine, processes, unsaved};
+use super::{machine, processes, unsaved, usage};
 use crate::container::settings::{fields, parse};
 use crate::container::{Container, Settings};
 use crate::errno::{self, Answer, EINVAL};
@@ -159,6 +159,7 @@ pub(super) fn obey(order: &[u8], name: Option<&[u8]>, argument: Option<&[u8]>) -
         }
         (pod::UNSAVED, _) => return Ok(unsaved::list(&running(name)?.root)),
         (pod::PROCESSES, _) => return Ok(processes::list(&*running(name)?)),
+        (pod::USAGE, _) => return Ok(usage::measure(&*running(name)?)),
         (pod::START, _) => member(name)?.start(),
         (pod::STOP, Some(grace_ns)) => member(name)?.stop(grace_ns),
         (pod::SIGNAL, Some(number)) if (1..=signal::LAST.into()).contains(&number) => {

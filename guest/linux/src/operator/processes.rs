@@ -46,7 +46,6 @@ pub(super) fn list(container: &Container) -> String {
             command(process),
         )
     };
-    // The kernel's own ones, such as that for this order, have loaded no program.
-    let is_listed = |it: &Process| it.id != process::current().id && it.program.borrow().file.is_some();
+    let is_listed = |it: &Process| it.id != process::current().id && it.has_program();
     namespace.processes().iter().filter(|it| it.status.get().is_none() && is_listed(it)).map(|it| line(it)).collect()
 }

@@ -277,6 +277,11 @@ impl Process {
         self.memory.borrow().clone().expect("a process with threads has memory")
     }
 
+    /// Whether it runs a program. The kernel's own processes, such as that for an order, and ended ones have none.
+    pub fn has_program(&self) -> bool {
+        self.program.borrow().file.is_some()
+    }
+
     /// Its address space, unless the process has ended.
     pub fn try_memory(&self) -> Option<Rc<RefCell<Memory>>> {
         self.memory.borrow().clone()
@@ -370,6 +375,9 @@ impl Process {
         self.timers.clear();
         self.pending.take();
         self.files.replace(Rc::default());
+        if self.has_program() {
+            self.namespace.used_by_ended.update(|used| used + self.usage.own.get());
+        }
         self.program.replace_with(|old| Program { number: old.number, name: old.name.clone(), ..Program::default() });
         // A working directory in `/proc` may refer to this process, which would then never be freed.
         let top = self.context.borrow().root.borrow().ancestors().last().expect("it is its own first ancestor");

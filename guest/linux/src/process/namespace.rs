@@ -6,6 +6,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::cell::{Cell, RefCell};
 
+use super::usage::Used;
 use super::{FIRST, Process};
 use crate::fs::Tree;
 
@@ -23,6 +24,8 @@ pub struct Namespace {
     pub conflict: RefCell<Option<(u16, String)>>,
     /// Beyond this, its processes are the first to be killed for memory.
     pub memory_limit_mib: Cell<Option<u64>>,
+    /// What its processes that have ended have used.
+    pub used_by_ended: Cell<Used>,
     /// Whether the LAN reaches all its sockets.
     pub opens_all_ports: Cell<bool>,
     /// Set while it runs, if the machine has several containers.
@@ -45,6 +48,7 @@ impl Namespace {
             domain_name,
             conflict,
             memory_limit_mib,
+            used_by_ended: Cell::new(Used::NONE),
             opens_all_ports: Cell::new(false),
             say,
             _files: files,

@@ -243,6 +243,10 @@ pub(super) enum Command {
     },
     /// List the processes of the services that run
     Top(Named),
+    /// Watch the processor time, memory, network and disk that each service uses
+    Stats(super::stats::StatsArgs),
+    /// Print what happens to the services: their starts, ends and health, and their failovers
+    Events(super::events::EventsArgs),
     /// Print the version of lockstep
     Version {
         /// Print only the number
@@ -473,6 +477,7 @@ impl Command {
         is_for_vms
             || matches!(self, Restart { .. } | Stop(_) | Start(_) | Pull { .. } | Build { .. })
             || matches!(self, Backup { .. } | Restore { .. } | Rollback { .. } | Images { .. } | Top(_))
+            || matches!(self, Stats(_) | Events(_))
     }
 
     /// The services that the command names.
@@ -491,6 +496,8 @@ impl Command {
             | Command::Images { named, .. }
             | Command::Top(named)
             | Command::Build { named, .. } => named.services.clone(),
+            Command::Stats(args) => args.named.services.clone(),
+            Command::Events(args) => args.named.services.clone(),
             Command::Exec { words, .. } => vec![words[0].to_string_lossy().into_owned()],
             Command::Run(RunArgs { words, .. }) => vec![words[0].clone()],
             Command::Cp(copy) => copy.in_guest().into_iter().map(|(service, _)| service).collect(),

@@ -3,9 +3,11 @@
 mod args;
 mod attached;
 mod check;
+mod events;
 mod in_docker;
 mod one_off;
 mod reports;
+mod stats;
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -219,8 +221,10 @@ async fn operate(stack: &Stack<'_>, command: Command) -> anyhow::Result<()> {
             stack.rollback(snapshot.as_deref(), &volume, &skip_volume, timeout, dry_run).await
         }
         Command::Port { protocol, service, port } => {
-            Ok(print(&(stack.published_at(&service, port, &protocol)? + "\n"))?)
+            Ok(print(&(stack.published_at(&service, port, &protocol).await? + "\n"))?)
         }
+        Command::Stats(args) => stats::run(stack.monitor(&services)?, &args).await,
+        Command::Events(args) => events::run(stack.monitor(&services)?, &args).await,
         Command::Top(_) => Ok(print(&reports::processes(stack.processes(&services).await?))?),
         Command::Images { quiet, format, .. } => {
             Ok(print(&reports::images(&stack.used_images(&services).await?, quiet, format.as_deref())?)?)
