@@ -2,12 +2,13 @@
 
 use serde_json::json;
 use support::computers::{Computers, Layout};
+use support::docker::Engine;
 use support::registry::Image;
 
 #[test]
 fn docker_builds_without_buildx_and_with_the_options_of_build() {
     let computers = Computers::up(Layout::Lan, &["a"]);
-    computers.start_docker("a");
+    computers.start_engine("a", Engine::Old);
     computers.load_into_docker("a", "busybox:1", &Image::busybox(json!({ "Env": ["PATH=/bin"] })));
     let dockerfile = "FROM busybox:1\nRUN cat /proc/sys/kernel/random/uuid >/mark";
     computers.run(

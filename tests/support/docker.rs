@@ -6,14 +6,31 @@ use std::path::Path;
 use crate::computers::Computers;
 use crate::registry::Image;
 
+/// Which Docker Engine a computer gets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Engine {
+    /// Version 28 or later, with buildx and the containerd image store, which is the default from version 29 on.
+    Recent,
+    /// That of this system's Debian, with the older image store and without buildx. In Debian 12, it is 20.10.
+    Old,
+}
+
 impl Computers {
-    /// Installs Docker on a computer, and starts its engine. After a crash, call it again. On the computer, `engine
-    /// stop` and `engine start` do what they say.
+    /// Installs a recent Docker on a computer, and starts its engine. After a crash, call it again. On the computer,
+    /// `engine stop` and `engine start` do what they say.
     pub fn start_docker(&self, computer: &str) {
+        self.start_engine(computer, Engine::Recent);
+    }
+
+    /// Like `start_docker`, with this engine.
+    pub fn start_engine(&self, computer: &str, engine: Engine) {
         let (target, home) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target"), self.home(computer));
-        let programs = fs::read_dir(target.join("docker/bin")).expect("scripts/install-test-tools has run");
-        let programs = programs.map(|entry| (entry.expect("an entry").path(), "bin"));
-        for (program, directory) in programs.chain([(target.join("conda/bin/docker-compose"), ".docker/cli-plugins")]) {
+        let programs = target.join(if engine == Engine::Recent { "docker/recent/bin" } else { "docker/bin" });
+        let programs = fs::read_dir(programs).expect("scripts/install-test-tools has run");
+        let programs = programs.map(|entry| entry.expect("an entry").path());
+        for program in programs.chain([target.join("conda/bin/docker-compose")]) {
+            let is_plugin = program.ends_with("docker-compose") || program.ends_with("docker-buildx");
+            let directory = if is_plugin { ".docker/cli-plugins" } else { "bin" };
             let installed = home.join(directory).join(program.file_name().expect("a name"));
             let program = program.canonicalize().expect("scripts/install-test-tools has run");
             if !installed.exists() {

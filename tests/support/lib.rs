@@ -25,7 +25,7 @@ pub mod computers;
 pub mod console;
 pub mod disk_pair;
 pub mod diverging;
-mod docker;
+pub mod docker;
 pub mod etcd;
 pub mod linux;
 pub mod load;
