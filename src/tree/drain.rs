@@ -58,9 +58,10 @@ impl<D: Device, W: Write> Drainer<'_, D, W> {
         }
         self.to.record(Record::Node(Node::read(self.system, inode, name)?))?;
         if found.file_type == FileType::Regular {
-            let mut untold = found.sectors * 512;
-            for at in (0..found.size).step_by(CHUNK_BYTES).take_while(|_| found.sectors > 0) {
+            let (mut untold, mut end) = (found.sectors * 512, 0);
+            while let Some(at) = self.system.next_data(inode, end)? {
                 let length = self.system.read(inode, at, &mut self.buffer)?;
+                end = at + length as u64;
                 self.to.chunk(at, &self.buffer[..length], false)?;
                 let done = untold.min(CHUNK_BYTES as u64);
                 (self.progress)(done);

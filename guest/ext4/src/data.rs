@@ -59,6 +59,22 @@ impl<D: Device> FileSystem<D> {
         Ok(length)
     }
 
+    /// The offset of a regular file's first byte from `offset` on that is in no hole, as with `SEEK_DATA`. `None`: the
+    /// rest of the file reads as zeros.
+    pub fn next_data(&mut self, inode: u32, mut offset: u64) -> Result<Option<u64>> {
+        let inode = self.regular(inode)?;
+        while offset < inode.size() {
+            let logical = self.blocks_until(offset + 1)? - 1;
+            let end = match self.mapping(&inode, logical)? {
+                Mapping::Extent(extent) if !extent.unwritten => return Ok(Some(offset)),
+                Mapping::Extent(extent) => extent.end(),
+                Mapping::Hole(next) => next,
+            };
+            offset = u64::from(end) * self.layout.block_bytes as u64;
+        }
+        Ok(None)
+    }
+
     /// Reads bytes within one extent. Reads whole blocks from the device.
     fn read_part(&mut self, extent: &Extent, offset: u64, to: &mut [u8]) -> Result<()> {
         let block_bytes = self.layout.block_bytes;
