@@ -47,6 +47,15 @@ pub fn blank_out(tree: &mut Tree, place: &Path) {
     tree.insert(&place, Node::directory());
 }
 
+/// The path without links at which [`add`] has put files for this `place`. `None`: the tree has nothing there.
+pub fn real_place(tree: &Tree, place: &Path) -> Option<PathBuf> {
+    let path_of = |directory| tree.walk().find(|(_, id)| *id == directory).map(|(path, _)| path);
+    match tree.resolve(place)? {
+        id if matches!(tree.node(id).kind, Kind::Directory(_)) => path_of(id),
+        _ => Some(path_of(tree.resolve(place.parent()?)?)?.join(place.file_name()?)),
+    }
+}
+
 /// A mount covers the directory to which a link leads, such as `/var/run`. A link to a file is replaced instead, so that
 /// `/etc/localtime` does not change a time zone's own file.
 fn behind_links(tree: &Tree, path: &Path, is_directory: bool) -> PathBuf {

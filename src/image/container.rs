@@ -139,15 +139,26 @@ struct Container {
     layers: Vec<String>,
 }
 
+/// A container image that lacks one of its parts.
+#[derive(Debug, thiserror::Error)]
+#[error("the container image is incomplete: it has no {0}")]
+pub struct Incomplete(String);
+
 /// The files in a container image. `None`: `files` are not a container image.
 pub fn unpack(files: &Tree, scratch: &Path) -> anyhow::Result<Option<Tree>> {
     let Some(container) = container(files)? else { return Ok(None) };
-    let settings =
-        Settings::parse(data(files, &container.config).context("the container image has no configuration")?)?;
-    let layer =
-        |path: &String| data(files, path).cloned().with_context(|| format!("the container image has no layer {path}"));
+    let settings = Settings::parse(data(files, &container.config).ok_or(Incomplete("configuration".into()))?)?;
+    let layer = |path: &String| data(files, path).cloned().ok_or_else(|| Incomplete(format!("layer {path}")));
     let layers: Vec<Data> = container.layers.iter().map(layer).collect::<Result<_, _>>()?;
     assemble(&settings, &layers, scratch).map(Some)
+}
+
+/// The files in the output of `docker export` for a container that has never run. `config` has its `Cmd`, `Env` and so on.
+pub fn exported(archive: Data, config: serde_json::Value, scratch: &Path) -> anyhow::Result<Tree> {
+    let settings = Settings { architecture: None, os: None, config: serde_json::from_value(config)? };
+    let mut files = assemble(&settings, &[archive], scratch)?;
+    files.remove(Path::new("/.dockerenv"));
+    Ok(files)
 }
 
 /// The files of these layers, one on the other, with the configuration.
@@ -179,8 +190,8 @@ fn container(files: &Tree) -> anyhow::Result<Option<Container>> {
     }
     let mut path = "index.json".to_owned();
     for _ in 0..=MOST_INDEXES {
-        let manifest: Manifest = find(files, &path)?.with_context(|| format!("the OCI layout has no {path}"))?;
-        match manifest.content()? {
+        let manifest: Manifest = find(files, &path)?.ok_or_else(|| Incomplete(path.clone()))?;
+        match manifest.without_absent(|image| data(files, &blob(image)).is_some()).content()? {
             Content::Index(image) => path = blob(&image),
             Content::Image { config, layers } => {
                 return Ok(Some(Container { config: blob(&config), layers: layers.iter().map(blob).collect() }));

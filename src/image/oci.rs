@@ -109,7 +109,8 @@ impl Descriptor {
 
     /// Whether it is an attestation, a signature or the like.
     fn is_artifact(&self) -> bool {
-        self.annotation("vnd.docker.reference.type").is_some()
+        // From Engine 29.1 on, `docker save` lists signatures with the second annotation, and nothing else marks them.
+        ["vnd.docker.reference.type", "io.containerd.manifest.subject"].iter().any(|key| self.annotation(key).is_some())
             || self.platform.as_ref().is_some_and(|platform| platform.os == "unknown")
             || self.artifact_type.as_deref().is_some_and(|kind| !is_image_config(kind))
     }
@@ -131,6 +132,16 @@ fn is_image_config(media_type: &str) -> bool {
 }
 
 impl Manifest {
+    /// Leaves out the images of an index that are absent, unless all are. `docker save` lists every variant of an
+    /// image, and writes only the one that was pulled.
+    pub(crate) fn without_absent(mut self, is_present: impl Fn(&Descriptor) -> bool) -> Self {
+        let is_usable = |image: &Descriptor| !image.is_artifact() && is_present(image);
+        if let Some(images) = self.manifests.as_mut().filter(|images| images.iter().any(is_usable)) {
+            images.retain(is_usable);
+        }
+        self
+    }
+
     /// Fails if there is nothing in it that the guest can run.
     pub fn content(self) -> anyhow::Result<Content> {
         ensure!(self.schema_version != Some(1), "the image has Docker's obsolete schema 1: push it again");
@@ -195,6 +206,14 @@ mod tests {
         assert_eq!(chosen(json!([attestation, tagged("a", "1"), tagged("a", "latest")])).unwrap(), "a");
         assert!(chosen(json!([tagged("a", "1"), tagged("b", "2")])).unwrap_err().contains("2 container images"));
         assert!(chosen(json!([on("a", "arm64", ""), attestation])).unwrap_err().ends_with("only for linux/arm64"));
+    }
+
+    #[test]
+    fn an_archive_of_engine_29_gives_the_variant_that_it_has() {
+        assert_eq!(chosen(json!([with("a", "", ""), with("b", "io.containerd.manifest.subject", "a")])).unwrap(), "a");
+        let index = json!({ "manifests": [on("a", "amd64", ""), on("b", "amd64", "v3")] });
+        let index = serde_json::from_value::<Manifest>(index).unwrap().without_absent(|it| it.digest.short() == "b");
+        assert!(matches!(index.content().unwrap(), Content::Index(image) if image.digest.short() == "b"));
     }
 
     #[test]

@@ -21,7 +21,7 @@ use super::in_use;
 use super::oci::Digest;
 use super::reference::{Reference, Version};
 use super::roots::{RootId, Roots};
-use super::tree::naming;
+use super::tree::{Tree, naming};
 
 /// An image in the store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -145,9 +145,14 @@ impl Store {
 
     /// Adds the image in an archive, such as that of `docker save`. `digest` stands for it, as a registry's would.
     pub fn import(&self, name: &Reference, digest: Digest, archive: &Path) -> anyhow::Result<Pulled> {
+        self.import_files(name, digest, &super::files(archive, self.roots().directory())?)
+    }
+
+    /// Like `import`, for an image that is unpacked.
+    pub fn import_files(&self, name: &Reference, digest: Digest, files: &Tree) -> anyhow::Result<Pulled> {
         let (_held, roots) = (self.hold()?, self.roots());
         let mut file = roots.begin()?;
-        super::erofs::write(&super::files(archive, roots.directory())?, file.as_file_mut())?;
+        super::erofs::write(files, file.as_file_mut())?;
         let image = Pulled { name: name.to_string(), digest, blobs: Vec::new(), root: roots.add(file, None)? };
         self.add(&image).map(|()| image)
     }
