@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::process::{Command, Stdio};
 
-use anyhow::{anyhow, bail, ensure};
+use anyhow::{anyhow, bail};
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::local_system::invocation::COMPOSE;
 use lockstep_compose::shares::STAY_IN_DOCKER;
@@ -98,18 +97,12 @@ fn in_cluster<T>(
 }
 
 fn is_same(known: &Pulled, image: &Image) -> bool {
-    let digest = known.digest.to_string();
-    known.blobs.iter().chain([&known.digest]).any(|own| own.to_string() == image.id)
-        || image.repo_digests.iter().any(|name| name.ends_with(&digest))
+    known.blobs.iter().chain([&known.digest]).any(|digest| image.has_digest(digest))
 }
 
-fn import(store: &Store, name: &Reference, image: &Image) -> anyhow::Result<()> {
-    let scratch = tempfile::tempdir_in(store.roots().directory().join(".."))?;
-    let (archive, mut save) = (scratch.path().join("image.tar"), Command::new("docker"));
-    let status = save.args(["save", "--output"]).arg(&archive).arg(&image.id).stdin(Stdio::null()).status()?;
-    ensure!(status.success(), "`docker save` has failed ({status})");
+fn import(engine: &Engine, store: &Store, name: &Reference, image: &Image) -> anyhow::Result<()> {
     let digest = image.id.clone().try_into().map_err(|_| anyhow!("{} is no digest", image.id))?;
-    store.import(name, digest, &archive).map(drop)
+    store.import_files(name, digest, &engine.files_of(&image.id, store.roots().directory())?).map(drop)
 }
 
 impl<'a> FirstUp<'a> {
@@ -259,7 +252,7 @@ impl<'a> FirstUp<'a> {
                 Some(_) => {}
                 None => {
                     note!("taking {written} from Docker (`--pull always` asks the registry instead)");
-                    if let Err(error) = import(images.store(), &name, image) {
+                    if let Err(error) = import(&docker.engine, images.store(), &name, image) {
                         note!("warning: cannot take {written} from Docker: {error:#}");
                     }
                 }

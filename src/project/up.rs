@@ -447,6 +447,7 @@ impl<'a> Plan<'a> {
 
     /// Joins the services that share VMs, and leaves out what release 0.4 has ignored for the others.
     async fn complete_settings(&mut self, stack: &Stack<'_>) -> anyhow::Result<()> {
+        lockstep_service::settings::host_names::keep(&stack.managed, self.project, &mut self.services).await?;
         for index in 0..self.services.len() {
             let (is_recreated, settings) =
                 (self.is_recreated(&self.services[index].service.name), &mut self.services[index]);

@@ -1,6 +1,8 @@
 //! Gets the images of services to this computer: pulls them, or has Docker, Podman or Buildah build them.
 
+pub mod handover;
 pub mod moved;
+pub mod ran;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,6 +11,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, bail, ensure};
 use lockstep_cluster::local_system::invocation::COMPOSE;
 use lockstep_compose::{Build, PullPolicy, Service};
+use lockstep_docker::client::Engine;
 use lockstep_image::reference::Reference;
 use lockstep_image::store::{Pulled, Store};
 
@@ -95,8 +98,15 @@ impl Images {
         };
         run(command.arg(format!("--tag={name}")).arg("--iidfile").arg(&id_file).args(options))?;
         let id = std::fs::read_to_string(&id_file).with_context(|| format!("{engine} has named no image"))?;
-        run(&mut save(engine, &name.to_string(), &archive))?;
         let digest = id.trim().to_owned().try_into().map_err(|_| anyhow::anyhow!("{engine} has named no image"))?;
+        if engine == "docker" {
+            return self.store.import_files(
+                name,
+                digest,
+                &Engine::find()?.files_of(&name.to_string(), roots.directory())?,
+            );
+        }
+        run(&mut save(engine, &name.to_string(), &archive))?;
         self.store.import(name, digest, &archive)
     }
 }

@@ -1,6 +1,7 @@
 //! Turns a service into the launch and the specification of its VM.
 
 pub mod check;
+pub mod host_names;
 mod pod;
 mod stored;
 
@@ -14,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
-use lockstep_cluster::records::listings::Listing;
+use lockstep_cluster::records::listings::{Listing, proxy_variables, withheld_variables};
 use lockstep_compose::{
     Condition, FileMount, FileSource, Healthcheck, Port, Project, Restart, Service, Test, VolumeMount,
 };
@@ -192,6 +193,12 @@ fn command(service: &Service, config: &Config) -> (Option<String>, Vec<String>) 
     (Some(String::new()), words)
 }
 
+/// A service's variables, with those of its image.
+fn variables(service: &Service, config: &Config) -> BTreeMap<String, String> {
+    let of_image = config.env.iter().flatten().filter_map(|text| text.split_once('='));
+    of_image.map(|(name, value)| (name.into(), value.into())).chain(service.environment.clone()).collect()
+}
+
 /// The service whose network stack this one has, and so its host name, `/etc/hosts` and `/etc/resolv.conf`.
 fn network_owner<'a>(project: &'a Project, service: &'a Service) -> &'a Service {
     let other = service.network_of.as_ref().and_then(|name| project.services.get(name));
@@ -313,6 +320,9 @@ impl<'a> Settings<'a> {
         let root = images.store().roots().path(pulled.root);
         let (_, files) = lockstep_machine::image::open(&root)?;
         let (config, image_volumes) = (Config::of(&files)?, image_volumes::needed(project, service, &files)?);
+        for name in withheld_variables(&variables(service, &config)) {
+            notices.push(format!("warning: an acme-companion in Docker does not see {name} of `{}`", service.name));
+        }
         let (entrypoint, arguments) = command(service, &config);
         let mut options = options_of(project, service, Program { entrypoint, ..program_of(project, service) });
         if is_alone {
@@ -387,6 +397,7 @@ impl<'a> Settings<'a> {
             name: container_name(project, self.service),
             image: image.clone(),
             labels: labels.clone(),
+            variables: proxy_variables(&variables(self.service, &self.config)),
             networks: network_owner(project, self.service)
                 .networks
                 .keys()

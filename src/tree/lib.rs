@@ -33,6 +33,7 @@ pub mod new_volume;
 mod node;
 pub mod pack;
 pub mod read_only;
+pub mod search;
 pub mod sparse;
 mod stream;
 #[cfg(test)]

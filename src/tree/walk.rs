@@ -158,15 +158,38 @@ pub struct Usage {
     pub with_acl: Option<String>,
     /// A file whose owner or group is `nobody`, which in a user namespace may stand for any ID outside of it.
     pub of_nobody: Option<String>,
-    /// The root's file system.
+    /// The root's file system, and then those that are mounted below it, each after the ones above it.
+    pub disks: Vec<Disk>,
+}
+
+/// A file system, and the part of a volume's files that it has.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Disk {
+    /// Where that part begins in the volume.
+    pub inner: PathBuf,
+    /// The file system's number.
     pub device: u64,
-    /// The free bytes on that file system.
+    /// The bytes that any user may still take.
     pub free_bytes: u64,
+    /// The blocks of the part's regular files, without holes.
+    pub stored_bytes: u64,
+    /// The blocks of the largest of them.
+    pub largest_bytes: u64,
+}
+
+impl Disk {
+    /// The file system that has this path, or will have it once it is created.
+    pub fn at(path: &Path) -> io::Result<Self> {
+        let path = path.ancestors().find(|path| path.exists()).unwrap_or(path);
+        Ok(Disk { device: path.metadata()?.dev(), free_bytes: FileSystem::of(path)?.free, ..Disk::default() })
+    }
 }
 
 /// Counts the files of a volume, which programs may change meanwhile.
 pub fn measure(layout: &Layout<PathBuf>) -> anyhow::Result<Usage> {
     let (mut usage, mut linked) = (Usage::default(), BTreeSet::new());
+    // The index in `disks` of each directory above the file.
+    let mut above = Vec::<usize>::new();
     walk(layout, Files::Live, &mut |step| {
         let Step::Enter { inner, path, found } = step else { return Ok(()) };
         let shown = || inner.to_string_lossy().replace(char::is_control, "?");
@@ -176,16 +199,27 @@ pub fn measure(layout: &Layout<PathBuf>) -> anyhow::Result<Usage> {
         if usage.of_nobody.is_none() && [found.uid(), found.gid()].contains(&NOBODY) {
             usage.of_nobody = Some(shown());
         }
-        if found.is_file() && (found.nlink() == 1 || linked.insert((found.dev(), found.ino()))) {
-            usage.bytes = usage.bytes.saturating_add(found.len());
-            usage.stored_bytes += data_bytes(path, found)?.next_multiple_of(4096);
-        }
-        match inner.parent() {
-            None => (usage.device, usage.free_bytes) = (found.dev(), FileSystem::of(path)?.free),
-            Some(above) => {
-                usage.files += 1;
-                usage.names.extend((usage.names.len() < MAX_NAMES && above.as_os_str().is_empty()).then(shown));
+        above.truncate(inner.iter().count());
+        match above.last().copied() {
+            Some(disk) if found.is_dir() && usage.disks[disk].device == found.dev() => above.push(disk),
+            _ if found.is_dir() => {
+                usage.disks.push(Disk { inner: inner.to_string_lossy().into_owned().into(), ..Disk::at(path)? });
+                above.push(usage.disks.len() - 1);
             }
+            None => usage.disks.push(Disk::at(path)?),
+            Some(_) => {}
+        }
+        if found.is_file() && (found.nlink() == 1 || linked.insert((found.dev(), found.ino()))) {
+            let stored = data_bytes(path, found)?.next_multiple_of(4096);
+            let disk = &mut usage.disks[above.last().copied().unwrap_or(0)];
+            disk.stored_bytes += stored;
+            disk.largest_bytes = disk.largest_bytes.max(stored);
+            usage.bytes = usage.bytes.saturating_add(found.len());
+            usage.stored_bytes += stored;
+        }
+        if let Some(parent) = inner.parent() {
+            usage.files += 1;
+            usage.names.extend((usage.names.len() < MAX_NAMES && parent.as_os_str().is_empty()).then(shown));
         }
         Ok(())
     })?;

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::bail;
-use lockstep_cluster::records::listings;
 use lockstep_cluster::records::listings::Row;
 use lockstep_cluster::records::table::{directories, stop_timeouts};
+use lockstep_cluster::records::{host_names, listings};
 use lockstep_cluster::state::View;
 use lockstep_operations::orders::Managed;
 use lockstep_operations::protect::saved;
@@ -84,6 +84,7 @@ pub async fn install(
     }
     let (mut rows, mut timeouts) = (BTreeMap::new(), BTreeMap::new());
     for (name, vm) in &settings.vms {
+        host_names::restore(&sessions, &vm.spec).await?;
         managed.write(async |managed| saved::write(managed, name, &vm.spec).await).await?;
         managed.renewed().await?;
         let id = managed.specified(name)?.0.is.id;

@@ -12,6 +12,38 @@ use super::table::Table;
 /// The most ports of a service that are listed.
 const MAX_PORTS: usize = 1024;
 
+/// The variables by which nginx-proxy and acme-companion find a site.
+const SITE_NAMES: &str = "VIRTUAL_HOST VIRTUAL_HOST_MULTIPORTS LETSENCRYPT_HOST ACME_HOST";
+/// Their other settings for a site.
+const SITE_SETTINGS: &str = "VIRTUAL_PORT VIRTUAL_PROTO VIRTUAL_PATH VIRTUAL_DEST VIRTUAL_ROOT CERT_NAME NETWORK_ACCESS \
+    HTTPS_METHOD HSTS SSL_POLICY SERVER_TOKENS EXTERNAL_HTTP_PORT EXTERNAL_HTTPS_PORT ENABLE_HTTP_ON_MISSING_CERT \
+    ACME_HTTP_CHALLENGE_LOCATION ACME_EMAIL ACME_KEYSIZE ACME_CA_URI ACME_CA_BUNDLE ACME_CERT_PROFILE ACME_CHALLENGE \
+    ACME_OCSP ACME_PREFERRED_CHAIN ACME_RENEW_AFTER ACME_RENEW_PRIVATE_KEYS ACME_SINGLE_DOMAIN_CERTS LETSENCRYPT_EMAIL \
+    LETSENCRYPT_KEYSIZE LETSENCRYPT_SINGLE_DOMAIN_CERTS LETSENCRYPT_TEST";
+/// acme-companion's settings for a site that are secrets, are commands, or would only restart a stand-in.
+const WITHHELD_SETTINGS: &str = "ACMESH_DNS_API_CONFIG ACME_EAB_KID ACME_EAB_HMAC_KEY ZEROSSL_API_KEY ACME_PRE_HOOK \
+    ACME_POST_HOOK ACME_RESTART_CONTAINER LETSENCRYPT_RESTART_CONTAINER";
+
+fn is_among(names: &str, name: &str) -> bool {
+    names.split(' ').any(|it| it == name)
+}
+
+fn of_site(all: &BTreeMap<String, String>) -> impl Iterator<Item = (&String, &String)> {
+    let is_site = all.keys().any(|name| is_among(SITE_NAMES, name));
+    all.iter().filter(move |_| is_site)
+}
+
+/// The variables of a service that nginx-proxy and acme-companion get to see. None of them is a secret.
+pub fn proxy_variables(all: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let shown = of_site(all).filter(|(name, _)| is_among(SITE_NAMES, name) || is_among(SITE_SETTINGS, name));
+    shown.map(|(name, value)| (name.clone(), value.clone())).collect()
+}
+
+/// The names of a service's variables that acme-companion would read, and does not get.
+pub fn withheld_variables(all: &BTreeMap<String, String>) -> Vec<&str> {
+    of_site(all).map(|(name, _)| name.as_str()).filter(|name| is_among(WITHHELD_SETTINGS, name)).collect()
+}
+
 /// One service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -26,6 +58,9 @@ pub struct Listing {
     pub image: String,
     /// The service's labels.
     pub labels: BTreeMap<String, String>,
+    /// The service's [`proxy_variables`], for its stand-ins.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub variables: BTreeMap<String, String>,
     /// The full names of the service's networks.
     pub networks: BTreeSet<String>,
     /// Each as `PORT[-PORT][/PROTOCOL]`.

@@ -15,6 +15,7 @@
 //! ROOT/link-reports            what each of those hosts has observed, with its containers (the same)
 //! ROOT/in-docker               the services that each project has left to Docker (the same)
 //! ROOT/interrupted             the services that an `up` has stopped for another one, and not started yet (the same)
+//! ROOT/host-names              the host names that services have brought from Docker (the same)
 //! ROOT/notices                 hashes of the messages that `compose up` does not repeat (the same)
 //! ROOT/known-hosts             the processor, release and labels that each member's agent had last (the same)
 //! ROOT/notifications           where notifications go (the same)
@@ -41,6 +42,7 @@
 //! | [`placement`] | the hosts of a VM's replicas |
 //! | [`history`] | the events of a VM |
 //! | `table` | reads and changes a record with one row for each VM or volume |
+//! | `host_names` | the host names that services have brought from Docker |
 //! | `listings` | the labels, networks and ports of Compose's services |
 //! | `notifications` | the settings of `cluster notify` |
 //! | [`project_lock`] | lets one command at a time change a project |
@@ -49,6 +51,7 @@
 
 mod documents;
 pub mod history;
+pub mod host_names;
 pub mod listings;
 #[cfg(feature = "full")]
 pub mod notifications;

@@ -3,7 +3,9 @@
 //! It does so through the `docker` command, which knows `DOCKER_HOST`, contexts, TLS and SSH, and negotiates the API's
 //! version. All calls block.
 
+mod images;
 mod monitoring;
+mod notices;
 mod objects;
 mod orders;
 
@@ -73,7 +75,7 @@ impl Engine {
         self.endpoint.strip_prefix("unix://").map(Path::new)
     }
 
-    /// The containers of all projects, also those that do not run. Stand-ins are none.
+    /// The containers of all projects, also those that do not run. Stand-ins and notices are none.
     pub fn containers(&self) -> anyhow::Result<Vec<Container>> {
         self.containers_with(&[], false)
     }
@@ -89,9 +91,14 @@ impl Engine {
     }
 
     fn containers_with(&self, filters: &[&str], are_stand_ins: bool) -> anyhow::Result<Vec<Container>> {
-        let mut all: Vec<Container> = self.inspect_all("container", &[&["--all", "--no-trunc"], filters].concat())?;
+        let mut all = self.all_containers(filters)?;
         all.retain(|container| container.config.labels.contains_key(STAND_IN_LABEL) == are_stand_ins);
+        all.retain(|container| !container.config.labels.contains_key(notices::LABEL));
         Ok(all)
+    }
+
+    fn all_containers(&self, filters: &[&str]) -> anyhow::Result<Vec<Container>> {
+        self.inspect_all("container", &[&["--all", "--no-trunc"], filters].concat())
     }
 
     /// All networks of the engine.
@@ -113,7 +120,8 @@ impl Engine {
 
     /// All images of the engine.
     pub fn images(&self) -> anyhow::Result<Vec<Image>> {
-        self.inspect_all("image", &["--no-trunc"])
+        // Otherwise version 29 of the command leaves out those without a tag.
+        self.inspect_all("image", &["--all", "--no-trunc"])
     }
 
     /// The output of a command that only asks.
@@ -144,12 +152,20 @@ impl Engine {
         Ok(Vec::new())
     }
 
-    /// Asks the API for what no command prints. With HTTP/1.0, the body is all that follows the header.
+    /// Asks the API for what no command prints.
     fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
-        let (arguments, request) = (["system", "dial-stdio"], format!("GET {path} HTTP/1.0\r\nHost: docker\r\n\r\n"));
+        self.request("GET", path, "")
+    }
+
+    /// With HTTP/1.0, the answer's body is all that follows its header.
+    fn request<T: DeserializeOwned>(&self, method: &str, path: &str, json: &str) -> anyhow::Result<T> {
+        let header = format!("Host: docker\r\nContent-Type: application/json\r\nContent-Length: {}", json.len());
+        let (arguments, request) =
+            (["system", "dial-stdio"], format!("{method} {path} HTTP/1.0\r\n{header}\r\n\r\n{json}"));
         let response = printed(&arguments, ask(&arguments, Some(&request)))?;
         let (header, body) = response.split_once("\r\n\r\n").context("the Docker Engine's answer is cut off")?;
-        ensure!(header.split(' ').nth(1) == Some("200"), "the Docker Engine refuses {path}: {}", body.trim());
+        let is_done = matches!(header.split(' ').nth(1), Some("200" | "201"));
+        ensure!(is_done, "the Docker Engine refuses {path}: {}", body.trim());
         serde_json::from_str(body).with_context(|| format!("the Docker Engine's answer to {path}"))
     }
 }

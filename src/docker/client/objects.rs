@@ -6,6 +6,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use lockstep_hypervisor::status::Health;
+use lockstep_image::oci::Digest;
+use lockstep_image::reference::Reference;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +28,8 @@ pub struct Container {
     pub name: String,
     /// The ID of the image from which it was made. Its tag may have moved since.
     pub image: String,
+    #[serde(default)]
+    image_manifest_descriptor: Option<Descriptor>,
     pub state: State,
     pub config: Config,
     pub host_config: HostConfig,
@@ -35,7 +39,17 @@ pub struct Container {
     network_settings: NetworkSettings,
 }
 
+#[derive(Clone, Debug, Deserialize)]
+struct Descriptor {
+    digest: String,
+}
+
 impl Container {
+    /// The digest of its image's manifest. Only the containerd image store tells it.
+    pub(super) fn manifest(&self) -> Option<&str> {
+        Some(&self.image_manifest_descriptor.as_ref()?.digest)
+    }
+
     pub fn project(&self) -> Option<&str> {
         self.config.labels.get(PROJECT_LABEL).map(String::as_str)
     }
@@ -155,6 +169,8 @@ pub struct Network {
 pub struct Config {
     /// The image's name, as the user gave it.
     pub image: String,
+    #[serde(default)]
+    pub hostname: String,
     #[serde(default, deserialize_with = "or_empty")]
     pub labels: BTreeMap<String, String>,
 }
@@ -254,6 +270,19 @@ pub struct Image {
     /// In RFC 3339.
     #[serde(default)]
     pub created: String,
-    /// The image's bytes, unpacked.
+    /// The image's bytes: unpacked, except in the containerd image store.
     pub size: u64,
+}
+
+impl Image {
+    /// Whether this tag or digest stands for it.
+    pub fn has_name(&self, name: &Reference) -> bool {
+        self.repo_tags.iter().chain(&self.repo_digests).any(|text| text.parse().as_ref() == Ok(name))
+    }
+
+    /// Whether this is its ID, or its digest in a registry.
+    pub fn has_digest(&self, digest: &Digest) -> bool {
+        let digest = digest.to_string();
+        self.id == digest || self.repo_digests.iter().any(|name| name.ends_with(&digest))
+    }
 }

@@ -1,18 +1,9 @@
 //! What an engine says of itself, and the commands that change something there. Those take as long as they need.
 
-use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, BufWriter, Read, Seek, Write};
-use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use anyhow::Context;
-use lockstep_image::tree::{Kind, Tree};
-use nix::libc;
 use serde::Deserialize;
-use serde_json::{Value, json};
-use tar::{Builder, EntryType, Header};
 
 use super::{Engine, Volume, printed};
 
@@ -22,7 +13,11 @@ use super::{Engine, Volume, printed};
 pub struct Info {
     /// The name of its host.
     pub name: String,
-    docker_root_dir: PathBuf,
+    /// Where it keeps its volumes and, as a rule, its images.
+    pub docker_root_dir: PathBuf,
+    /// Only Podman has one.
+    #[serde(default)]
+    buildah_version: Option<String>,
     #[serde(default)]
     security_options: Option<Vec<String>>,
 }
@@ -30,6 +25,11 @@ pub struct Info {
 impl Info {
     fn has_option(&self, name: &str) -> bool {
         self.security_options.iter().flatten().any(|option| option.starts_with(name))
+    }
+
+    /// Whether Podman answers in Docker's place.
+    pub fn is_podman(&self) -> bool {
+        self.buildah_version.is_some()
     }
 
     /// Whether the engine runs without root's rights.
@@ -69,94 +69,4 @@ impl Engine {
     pub fn order(&self, arguments: &[&str]) -> anyhow::Result<String> {
         printed(arguments, Command::new("docker").args(arguments).stdin(Stdio::null()).output())
     }
-
-    /// Gives it an image with one layer. `config` has `Cmd`, `Env` and so on.
-    pub fn load(&self, name: &str, files: &Tree, config: &Value, scratch: &Path) -> anyhow::Result<()> {
-        let mut layer = tempfile::tempfile_in(scratch)?;
-        write_layer(files, BufWriter::new(&layer))?;
-        let root = json!({ "type": "layers", "diff_ids": [digest(&mut layer)?] });
-        let config = json!({ "os": "linux", "architecture": "amd64", "config": config, "rootfs": root });
-        let manifest = json!([{ "Config": "config.json", "RepoTags": [name], "Layers": ["layer.tar"] }]);
-
-        let (arguments, mut command) = (["load", "--quiet"], Command::new("docker"));
-        command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().context("docker")?;
-        let mut archive = Builder::new(BufWriter::new(child.stdin.take().expect("it is piped")));
-        let mut write = || {
-            for (path, text) in [("config.json", config.to_string()), ("manifest.json", manifest.to_string())] {
-                archive.append_data(&mut header(EntryType::Regular, text.len() as u64), path, text.as_bytes())?;
-            }
-            layer.rewind()?;
-            archive.append_data(&mut header(EntryType::Regular, layer.metadata()?.len()), "layer.tar", &layer)
-        };
-        let written = write().and(archive.into_inner().and_then(|mut pipe| pipe.flush()));
-        printed(&arguments, child.wait_with_output()).and(written.map_err(Into::into))
-    }
-}
-
-fn digest(file: &mut File) -> io::Result<String> {
-    let (mut hash, mut buffer) = (ring::digest::Context::new(&ring::digest::SHA256), vec![0; 1 << 20]);
-    file.rewind()?;
-    while let length @ 1.. = file.read(&mut buffer)? {
-        hash.update(&buffer[..length]);
-    }
-    Ok(hash.finish().as_ref().iter().fold("sha256:".into(), |text, byte| format!("{text}{byte:02x}")))
-}
-
-fn header(kind: EntryType, bytes: u64) -> Header {
-    let mut header = Header::new_gnu();
-    header.set_entry_type(kind);
-    header.set_size(bytes);
-    header.set_mode(0o644);
-    header
-}
-
-fn write_layer(files: &Tree, to: impl Write) -> anyhow::Result<()> {
-    let (mut layer, mut first_names) = (Builder::new(to), BTreeMap::<_, PathBuf>::new());
-    for (path, id) in files.walk().skip(1) {
-        let (path, node) = (path.strip_prefix("/")?, files.node(id));
-        let header = |kind, bytes| {
-            let mut header = header(kind, bytes);
-            header.set_mode(node.permissions);
-            header.set_uid(node.user.into());
-            header.set_gid(node.group.into());
-            header.set_mtime(node.modified);
-            header
-        };
-        // An archive has no sockets.
-        if matches!(node.kind, Kind::Special(libc::S_IFSOCK, _)) {
-            continue;
-        }
-        let extended = files.extended(id).into_iter().flatten();
-        let extended =
-            Vec::from_iter(extended.map(|(name, it)| (format!("SCHILY.xattr.{}", String::from_utf8_lossy(name)), it)));
-        layer.append_pax_extensions(extended.iter().map(|(name, value)| (name.as_str(), value.as_slice())))?;
-        if let Some(first) = first_names.get(&id) {
-            layer.append_link(&mut header(EntryType::Link, 0), path, first)?;
-            continue;
-        }
-        match &node.kind {
-            Kind::Directory(_) => layer.append_data(&mut header(EntryType::Directory, 0), path, io::empty())?,
-            Kind::File(data) => {
-                let (bytes, contents) = data.open()?;
-                layer.append_data(&mut header(EntryType::Regular, bytes), path, contents)?;
-                first_names.insert(id, path.into());
-            }
-            Kind::Link(target) => {
-                layer.append_link(&mut header(EntryType::Symlink, 0), path, std::ffi::OsStr::from_bytes(target))?;
-            }
-            Kind::Special(kind, device) => {
-                let kind = match *kind {
-                    libc::S_IFCHR => EntryType::Char,
-                    libc::S_IFBLK => EntryType::Block,
-                    _ => EntryType::Fifo,
-                };
-                let mut header = header(kind, 0);
-                header.set_device_major(libc::major((*device).into()))?;
-                header.set_device_minor(libc::minor((*device).into()))?;
-                layer.append_data(&mut header, path, io::empty())?;
-            }
-        }
-    }
-    Ok(layer.into_inner()?.flush()?)
 }

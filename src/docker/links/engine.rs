@@ -183,6 +183,8 @@ pub struct Engine {
 impl Engine {
     pub async fn connect() -> anyhow::Result<Self> {
         ensure!(nix::unistd::geteuid().is_root(), "its agent does not run as root");
+        let socket = fs::canonicalize(ENGINE_SOCKET).unwrap_or_default();
+        ensure!(!socket.ends_with("podman.sock"), "{ENGINE_SOCKET} is Podman's, whose networks cannot be linked");
         let daemon = daemon().context("no Docker Engine runs")?;
         Socket::of_engine(daemon).with_context(|| format!("the Docker Engine does not listen at {ENGINE_SOCKET}"))?;
         let connect = async {

@@ -1,11 +1,12 @@
-//! The containers that stand for the services of VMs in Docker: with their names, labels and exposed ports.
+//! The containers that stand for the services of VMs in Docker: with their names, labels, exposed ports and
+//! variables for proxies.
 //!
 //! The records choose only those, and the networks. The image, the command and all privileges are fixed here.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use hyper::{Method, StatusCode};
-use lockstep_cluster::records::listings::{Listing, Row};
+use lockstep_cluster::records::listings::{Listing, Row, proxy_variables};
 use lockstep_cluster::state::View;
 use lockstep_hypervisor::net::user::membership::{Member, Membership, Networks, check_alias};
 use serde_json::{Value, json};
@@ -102,10 +103,16 @@ impl Wanted {
         labels
     }
 
+    /// A record could name others, such as `LD_PRELOAD` or a hook that acme-companion runs.
+    fn variables(&self) -> Vec<String> {
+        proxy_variables(&self.listing.variables).iter().map(|(name, value)| format!("{name}={value}")).collect()
+    }
+
     fn fingerprint(&self, inventory: &Inventory) -> String {
         let ids = Vec::from_iter(self.aliases.keys().map(|network| inventory.networks.get(network).map(|it| &it.id)));
         let settings = json!([self.labels(), self.listing.ports, self.aliases, ids]);
-        format!("{:016x}", xxh3_64(settings.to_string().as_bytes()))
+        let settings = [settings.to_string()].into_iter().chain(self.variables());
+        format!("{:016x}", xxh3_64(Vec::from_iter(settings).join("\0").as_bytes()))
     }
 
     /// Whether this container is what it is to be, running or not.
@@ -210,6 +217,7 @@ impl StandIns {
         json!({
             "Image": self.image(),
             "Cmd": [format!("/{PROGRAM}")],
+            "Env": wanted.variables(),
             "User": "65534:65534",
             "StopSignal": "SIGKILL",
             "Labels": labels,
@@ -311,7 +319,9 @@ mod tests {
     fn no_record_chooses_what_a_stand_in_runs_or_may_do() {
         let plain = listing("app", "front");
         let labels = ["com.docker.compose.config-hash", OWNER_LABEL, "Image"].map(|name| (name.into(), "x".into()));
-        let sly = Listing { name: "../x?".into(), image: "evil".into(), labels: labels.into(), ..plain.clone() };
+        let variables = ["VIRTUAL_HOST", "ACME_PRE_HOOK", "LD_PRELOAD"].map(|name| (name.into(), "x".into())).into();
+        let sly =
+            Listing { name: "../x?".into(), image: "evil".into(), labels: labels.into(), variables, ..plain.clone() };
         let stand_ins = StandIns::of(b"agent");
         let [plain, mut sly] = [plain, sly].map(|listing| {
             stand_ins.settings(&wanted_for(vec![listing]).pop_first().unwrap().1, &Inventory::default())
@@ -319,7 +329,8 @@ mod tests {
         let labels = &sly["Labels"];
         assert!(labels[STAND_IN_LABEL].as_str().unwrap().starts_with("lockstep-") && labels["Image"] == "x");
         assert!(labels[OWNER_LABEL] == *stand_ins.owner && labels.get("com.docker.compose.config-hash").is_none());
-        for chosen in ["Labels", "NetworkingConfig"] {
+        assert_eq!(sly["Env"], json!(["VIRTUAL_HOST=x"]));
+        for chosen in ["Labels", "Env", "NetworkingConfig"] {
             sly[chosen] = plain[chosen].clone();
         }
         assert_eq!(sly, plain);

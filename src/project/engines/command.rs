@@ -40,6 +40,10 @@ pub async fn run(project: &Project, words: Vec<String>, services: &[String]) -> 
         return Ok(());
     }
     let mut command = tokio::process::Command::from(compose(project));
+    // lockstep warns of orphans itself, and Docker Compose would count the notices of moved services among them.
+    if words.iter().all(|word| word != "--remove-orphans") {
+        command.env("COMPOSE_IGNORE_ORPHANS", "true").env("COMPOSE_REMOVE_ORPHANS", "false");
+    }
     judge(&words, services, command.args(&words).arg("--").args(services).stdin(Stdio::null()).status().await)
 }
 

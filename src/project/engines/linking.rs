@@ -17,6 +17,7 @@ use crate::Stack;
 /// Fails with the reason if no agent on this computer could link the engine's networks.
 fn check_engine(engine: &Engine) -> anyhow::Result<()> {
     let info = engine.info()?;
+    ensure!(!info.is_podman(), "the engine is Podman, and links need Docker's");
     ensure!(!info.is_rootless(), "the Docker Engine is rootless");
     let real = |path: &Path| path.canonicalize().ok();
     ensure!(

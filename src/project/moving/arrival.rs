@@ -147,6 +147,7 @@ impl Found {
         if let Some(Container { name, .. }) = own.values().find(|it| it.state.paused) {
             bail!("`{name}` is paused, and could not end in order. First run: docker unpause {name}");
         }
+        containers::check_engine(&session.info, &own)?;
         let has_images = images::take(engine, project, &own, images)?;
         let slots = images::slots(project, images)?;
         let (for_slots, choices): (Vec<_>, Vec<_>) =

@@ -5,11 +5,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
+use lockstep_cluster::local_system::invocation::docker_compose;
 use lockstep_compose::Project;
-use lockstep_docker::client::{Container, Engine, Mount, MountKind, RestartPolicy};
+use lockstep_docker::client::{Container, Engine, Info, Mount, MountKind, RestartPolicy};
 use lockstep_docker::links::{STAND_IN_LABEL, second_name};
+use lockstep_hypervisor::net::user::membership::check_alias;
 use lockstep_hypervisor::output::print;
 use lockstep_service::names::container_name;
+use lockstep_service::settings::host_names;
 use serde::{Deserialize, Serialize};
 
 use super::courier::Place;
@@ -50,6 +53,17 @@ pub(crate) fn check_stopped(project: &Project, containers: &Containers) -> anyho
         "lockstep has the current data of `{}`, but Docker runs it too. First run: docker stop {}",
         project.name,
         running.join(" ")
+    );
+    Ok(())
+}
+
+/// Fails if the engine could not [`bar`] these containers.
+pub(crate) fn check_engine(info: &Info, containers: &Containers) -> anyhow::Result<()> {
+    ensure!(
+        !info.is_podman() || containers.is_empty(),
+        "the engine is Podman, which cannot keep a stopped container from starting again on old data. First remove the \
+         containers, which keeps their volumes: {} down",
+        docker_compose()
     );
     Ok(())
 }
@@ -135,6 +149,9 @@ pub struct Parked {
     policy: RestartPolicy,
     was_running: bool,
     started_at: String,
+    /// The container's host name, unless the files give it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_name: Option<String>,
 }
 
 fn restarts(policy: &RestartPolicy) -> bool {
@@ -146,7 +163,7 @@ impl Parked {
     pub fn all(project: &Project, containers: &Containers, earlier: &[Parked]) -> anyhow::Result<Vec<Self>> {
         let mut all = Vec::new();
         for (round, services) in in_rounds(project.start_order(&[], true)?).into_iter().enumerate() {
-            for (service, Container { id, name, state, host_config, .. }) in
+            for (service, Container { id, name, state, config, host_config, .. }) in
                 services.iter().flat_map(|it| containers.get_key_value(&it.name))
             {
                 let (earlier, policy) = (earlier.iter().find(|it| it.id == *id), &host_config.restart_policy);
@@ -159,6 +176,9 @@ impl Parked {
                     policy: earlier.filter(|_| !restarts(policy)).map_or(policy, |it| &it.policy).clone(),
                     was_running: state.running || earlier.is_some_and(|it| it.was_running),
                     started_at: state.started_at.clone(),
+                    host_name: Some(config.hostname.clone()).filter(|name| {
+                        check_alias(name).is_ok() && !host_names::is_given(project, &project.services[service])
+                    }),
                 });
             }
         }

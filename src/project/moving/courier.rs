@@ -16,12 +16,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use anyhow::{Context, anyhow, ensure};
 use lockstep_docker::client::{Engine, Info};
 use lockstep_image::host::gather;
-use lockstep_operations::volumes::data_directory;
 use lockstep_tree::attributes::Provenance;
 use lockstep_tree::ids::IdMaps;
 use lockstep_tree::pack::Packer;
 use lockstep_tree::unpack::unpack;
-use lockstep_tree::walk::{Layout, Usage, measure};
+use lockstep_tree::walk::{Disk, Layout, Usage, measure};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// Marks a courier's container with its project.
@@ -49,8 +49,12 @@ impl fmt::Display for Place {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Task {
     Measure,
-    /// Measures a place before a write. A directory that is missing is made.
+    /// Measures a place that is to be written.
+    Survey,
+    /// Like `Survey`, and makes a directory that is missing.
     Prepare,
+    /// Measures only the file system.
+    Room,
     /// Sends the tree with all attributes, for a copy on the same host.
     PackExactly,
     /// Sends drafts, and then the tree when a byte arrives.
@@ -67,7 +71,7 @@ impl Task {
     fn needs_host_ids(&self) -> bool {
         match self {
             Task::Measure | Task::PackWithDrafts => false,
-            Task::Prepare | Task::PackExactly | Task::Unpack(_) => true,
+            Task::Survey | Task::Prepare | Task::Room | Task::PackExactly | Task::Unpack(_) => true,
         }
     }
 }
@@ -91,7 +95,8 @@ pub fn serve(order: &str) -> anyhow::Result<()> {
         std::fs::create_dir_all(&layout.root)?;
     }
     match task {
-        Task::Measure | Task::Prepare => Ok(serde_json::to_writer(output, &measure(&layout)?)?),
+        Task::Measure | Task::Survey | Task::Prepare => Ok(serde_json::to_writer(output, &measure(&layout)?)?),
+        Task::Room => Ok(serde_json::to_writer(output, &Disk::at(&layout.root)?)?),
         Task::PackExactly => Packer::exact(output).tree(&layout),
         Task::PackWithDrafts => {
             let mut packer = Packer::new(output);
@@ -137,6 +142,8 @@ pub struct Couriers {
     engine: Engine,
     shares_files: bool,
     remaps_users: bool,
+    /// The directory of the engine's volumes.
+    volumes: PathBuf,
     project: String,
     /// Whether the engine has got their image.
     has_image: Arc<Mutex<bool>>,
@@ -157,8 +164,15 @@ impl Couriers {
     /// Removes what a killed command has left.
     pub fn new(engine: &Engine, info: &Info, project: &str) -> anyhow::Result<(Self, Dismissal)> {
         let (shares_files, remaps_users, has_image) = (engine.shares_files(info), info.remaps_users(), Arc::default());
-        let couriers =
-            Couriers { engine: engine.clone(), shares_files, remaps_users, project: project.into(), has_image };
+        let volumes = info.docker_root_dir.join("volumes");
+        let couriers = Couriers {
+            engine: engine.clone(),
+            shares_files,
+            remaps_users,
+            volumes,
+            project: project.into(),
+            has_image,
+        };
         couriers.remove().map(|()| (couriers.clone(), Dismissal(couriers)))
     }
 
@@ -198,7 +212,7 @@ impl Couriers {
         let mut has_image = self.has_image.lock().unwrap_or_else(PoisonError::into_inner);
         if !*has_image {
             let files = gather(&program, &[], Path::new("/"), "".as_ref(), &[])?.tree;
-            self.engine.load(&self.image(), &files, &serde_json::json!({}), &data_directory("compose")?)?;
+            self.engine.load(&self.image(), &files, &serde_json::json!({}))?;
             *has_image = true;
         }
         let mut command = Command::new("docker");
@@ -254,16 +268,33 @@ impl Couriers {
         if !self.remaps_users {
             return Ok(Provenance::Volume);
         }
-        let (courier, _, output) = spawn(self.container(&[])?, &Order::IdMaps)?;
-        let maps = serde_json::from_reader(io::BufReader::new(output)).map_err(Into::into);
-        courier.end(maps).map(Provenance::RemappedVolume).context("cannot read the mapping of Docker's userns-remap")
+        let maps = answer_of(spawn(self.container(&[])?, &Order::IdMaps)?);
+        maps.map(Provenance::RemappedVolume).context("cannot read the mapping of Docker's userns-remap")
     }
 
-    /// `task`: [`Task::Measure`] or [`Task::Prepare`].
+    /// `task`: [`Task::Measure`], [`Task::Survey`] or [`Task::Prepare`].
     pub fn measure(&self, task: Task, layout: &Layout<Place>) -> anyhow::Result<Usage> {
-        let (courier, _, output) = self.start(task, layout)?;
-        let usage = serde_json::from_reader(io::BufReader::new(output)).ok().context("it was not measured");
-        courier.end(usage).with_context(|| format!("cannot read {}", layout.root))
+        answer_of(self.start(task, layout)?).with_context(|| format!("cannot read {}", layout.root))
+    }
+
+    /// The file system on which a new entry of this directory would be.
+    pub fn disk_at(&self, directory: &Path) -> anyhow::Result<Disk> {
+        let disk = answer_of(self.start(Task::Room, &Layout::whole(Place::Directory(directory.into())))?);
+        match directory.parent() {
+            // A container cannot mount a directory that is missing.
+            Some(parent) if disk.is_err() => self.disk_at(parent),
+            _ => disk.with_context(|| format!("cannot read {}", directory.display())),
+        }
+    }
+
+    /// The file system on which a new volume would be.
+    pub fn disk_of_volumes(&self) -> anyhow::Result<Disk> {
+        if self.shares_files {
+            return self.disk_at(&self.volumes);
+        }
+        let command = self.container(&["--mount=type=volume,target=/lockstep-1".into()])?;
+        let disk = answer_of(spawn(command, &Order::Files(Task::Room, Layout::whole("/lockstep-1".into())))?);
+        disk.context("cannot measure the room for Docker's volumes")
     }
 
     /// Makes a place equal to the tree that `write` sends.
@@ -292,6 +323,11 @@ impl Couriers {
             courier.end(copied.map(drop).map_err(Into::into)).with_context(|| format!("cannot read {from}"))
         })
     }
+}
+
+/// What a courier prints before it ends.
+fn answer_of<T: DeserializeOwned>((courier, _, output): (Courier, ChildStdin, ChildStdout)) -> anyhow::Result<T> {
+    courier.end(serde_json::from_reader(io::BufReader::new(output)).ok().context("it was not measured"))
 }
 
 fn spawn(mut command: Command, order: &Order) -> anyhow::Result<(Courier, ChildStdin, ChildStdout)> {

@@ -1,7 +1,7 @@
 //! Moves a project from lockstep to Docker. Until the last step, lockstep keeps the current data under their names, so
 //! the command can be repeated or given up at any point.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
@@ -12,9 +12,10 @@ use lockstep_compose::Project;
 use lockstep_hypervisor::process::runtime;
 use lockstep_operations::lone;
 use lockstep_service::images::Images;
+use lockstep_service::images::handover::Handover;
 
 use super::containers;
-use super::images::{self, Running};
+use super::images;
 use super::outflow::Outflow;
 use super::record::{Move, Phase};
 use super::session::Session;
@@ -138,7 +139,8 @@ impl Stack<'_> {
         let stale = record.volumes.keys().filter(|volume| inventory.has(volume));
         inventory.replace(stale.map(|volume| (None, volume.clone())).collect()).await?;
         let (project, own) = (self.project.name.clone(), record.clone());
-        let restore = move |engine: &_, _: &_| {
+        let restore = move |engine: &lockstep_docker::client::Engine, _: &_| {
+            engine.remove_notices(&project, &own.services)?;
             containers::release_names(engine, &project, &own.services)?;
             match own.phase == (Phase::Left { resumes: true }) {
                 true => containers::resume(engine, &own.containers, None),
@@ -148,20 +150,6 @@ impl Stack<'_> {
         session.ask(restore).await?;
         self.record_in_docker(&Vec::from_iter(record.services.iter().cloned())).await?;
         self.remove_move(record).await
-    }
-
-    /// The images that the services' VMs have.
-    fn running_images(&self) -> anyhow::Result<BTreeMap<String, Running>> {
-        let mut images = BTreeMap::new();
-        for (vm, service) in self.vms(&[])? {
-            let Some(guest) = self.state_of(&vm)?.spec.and_then(|spec| spec.is.guest) else { continue };
-            let running = match guest.program().containers.iter().find(|it| it.name == service).cloned() {
-                Some(container) => container.image.map(|name| Running { name, pinned: None }),
-                None => guest.root.map(|name| Running { name, pinned: guest.image.and_then(|image| image.origin) }),
-            };
-            images.extend(running.map(|running| (service, running)));
-        }
-        Ok(images)
     }
 
     /// The VMs of the enabled services.
@@ -207,17 +195,18 @@ impl Stack<'_> {
             written.extend((!is_blank(&inventory.known, &volume).await?).then_some(volume));
         }
 
-        let (own, running) = (project.clone(), self.running_images()?);
+        let (own, ran) = (project.clone(), images::ran(project, &*self.view()?, images.store()).await?);
         let outflow = session.ask(move |engine, couriers| {
             containers::check_stopped(&own, &containers::of_services(&own, &engine.containers()?)?)?;
-            let slots = images::give(engine, &own, &running, &mut images)?;
-            Outflow::prepare(engine, couriers, &own, &slots, &written)
+            Outflow::survey(engine, couriers, &own, Handover::observe(engine, &own, ran, &mut images)?, &written)
         });
         let outflow = outflow.await?;
-        outflow.check_room(self).await?;
+        outflow.check(self).await?;
         if session.info.is_rootless() {
             outflow.warn_of_unmapped_owners();
         }
+        let own = project.clone();
+        let outflow = session.ask(move |engine, couriers| outflow.prepare(engine, couriers, &own)).await?;
 
         let new = || {
             let (services, containers, volumes, aside, others) = Default::default();

@@ -1,51 +1,49 @@
-//! Takes the services' images from Docker, and gives them back. All calls block.
+//! Takes the services' images from Docker, and finds those that they have run in lockstep.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use anyhow::{Context, anyhow, ensure};
 use indicatif::HumanBytes;
 use lockstep_cluster::local_system::invocation::docker_compose;
-use lockstep_compose::{Project, PullPolicy, Service};
+use lockstep_cluster::state::View;
+use lockstep_compose::{Project, Service};
 use lockstep_docker::client::{Engine, Image};
 use lockstep_hypervisor::output::print;
-use lockstep_image::container::CONFIG;
 use lockstep_image::oci::Digest;
-use lockstep_image::reference::{Reference, Version};
-use lockstep_image::store::Pulled;
-use lockstep_image::tree::{Kind, Tree};
+use lockstep_image::reference::Reference;
+use lockstep_image::store::{Pulled, Store};
+use lockstep_image::tree::Tree;
 use lockstep_service::images::Images;
+use lockstep_service::images::ran::Ran;
 use lockstep_store::space::FileSystem;
 
 use super::containers::Containers;
 use super::places::Slot;
-
-fn has_name(image: &Image, name: &Reference) -> bool {
-    image.repo_tags.iter().chain(&image.repo_digests).any(|text| text.parse().as_ref() == Ok(name))
-}
+use crate::services_of;
 
 fn files_of(images: &Images, image: &Pulled) -> anyhow::Result<Tree> {
     Ok(lockstep_machine::image::open(&images.store().roots().path(image.root))?.1)
 }
 
-/// The ID of the image that a service runs in Docker, or would run.
-fn id_in_docker(
+/// The image that a service runs in Docker, or would run.
+fn in_docker<'a>(
+    engine: &Engine,
     project: &Project,
     service: &Service,
     own: &Containers,
-    known: &[Image],
-) -> anyhow::Result<Option<String>> {
+    known: &'a [Image],
+) -> anyhow::Result<Option<&'a Image>> {
     let name: Reference = service.image.parse()?;
     let Some(container) = own.get(&service.name) else {
         // Compose 1 has named a built image so.
         let former = service.build.as_ref().and_then(|_| format!("{}_{}", project.name, service.name).parse().ok());
-        let tagged = [name].into_iter().chain(former).find_map(|name| known.iter().find(|it| has_name(it, &name)));
+        let tagged = [name].into_iter().chain(former).find_map(|name| known.iter().find(|it| it.has_name(&name)));
         let Service { name, image, .. } = service;
         match tagged {
             Some(_) => note!("`{name}` has no container in Docker, so it gets the image that is {image} there now"),
             None => note!("Docker has neither a container nor an image of `{name}`"),
         }
-        return Ok(tagged.map(|image| image.id.clone()));
+        return Ok(tagged);
     };
     let ran = &container.config.image;
     ensure!(
@@ -54,29 +52,38 @@ fn id_in_docker(
         service.image,
         docker_compose()
     );
-    Ok(Some(container.image.clone()))
+    engine.image_of(container, known)?.map(Some).with_context(|| {
+        format!(
+            "Docker no longer has the image that its container runs. First give that the image which is {} now: {} up -d \
+             --force-recreate {}",
+            service.image,
+            docker_compose(),
+            service.name
+        )
+    })
 }
 
-/// Gives the services the images that Docker has for them. Returns whether there are any.
+/// Gives the services the images that Docker has for them. Returns whether there are any. It blocks.
 pub fn take(engine: &Engine, project: &Project, own: &Containers, images: &Images) -> anyhow::Result<bool> {
     let (known, mut has_any) = (engine.images()?, false);
     for service in project.services.values() {
         let take = || {
-            let Some(id) = id_in_docker(project, service, own, &known)? else { return Ok(false) };
-            let digest = Digest::try_from(id.clone()).map_err(|why| anyhow!(why))?;
+            let Some(image) = in_docker(engine, project, service, own, &known)? else { return Ok(false) };
+            let digest = Digest::try_from(image.id.clone()).map_err(|why| anyhow!(why))?;
             let short = digest.short().to_owned();
-            images.adopt(service, digest, |archive| {
-                let directory = images.store().roots().directory().to_owned();
-                // The archive, and the root image.
-                let needed = known.iter().find(|it| it.id == id).map_or(0, |it| 2 * it.size);
-                let (place, free) = (directory.display(), FileSystem::of(&directory)?.free);
+            images.adopt(service, digest, |directory| {
+                // The archive, its layers if they are packed, and the root image.
+                let unpacked = engine.unpacked_bytes(image);
+                let needed =
+                    image.size.saturating_add(unpacked.saturating_mul(if unpacked > image.size { 2 } else { 1 }));
+                let (place, free) = (directory.display(), FileSystem::of(directory)?.free);
                 ensure!(
                     needed <= free,
                     "its image needs {} in {place}, which has {}",
                     HumanBytes(needed),
                     HumanBytes(free)
                 );
-                engine.order(&["save", "--output", archive.to_str().context("a path is not UTF-8")?, &id]).map(drop)
+                engine.files_of(&image.id, directory)
             })?;
             print(&format!("{}: takes {} ({short}) from Docker\n", service.name, service.image))?;
             anyhow::Ok(true)
@@ -98,78 +105,18 @@ pub(crate) fn slots(project: &Project, images: &mut Images) -> anyhow::Result<Ve
     Ok(slots)
 }
 
-/// The image that a service's VM has.
-pub struct Running {
-    pub name: String,
-    /// The image's name with its digest, if the VM's record has that.
-    pub pinned: Option<String>,
-}
-
-/// Gives Docker the services' images under their names, and returns the slots of those.
-pub(crate) fn give(
-    engine: &Engine,
-    project: &Project,
-    running: &BTreeMap<String, Running>,
-    images: &mut Images,
-) -> anyhow::Result<Vec<Slot>> {
-    let (known, mut given, mut slots) = (engine.images()?, BTreeMap::new(), Vec::new());
-    images.keep_moved(project);
-    images.policy = Some(PullPolicy::Missing);
-    for service in project.start_order(&[], true)? {
-        let mut give = || {
-            let (running, mut wanted) = (running.get(&service.name), service.clone());
-            let name: Reference = running.map_or(&service.image, |it| &it.name).parse()?;
-            let pinned = running.and_then(|it| it.pinned.clone());
-            wanted.build = wanted.build.filter(|_| pinned.is_none());
-            wanted.image = pinned.unwrap_or_else(|| name.to_string());
-            if let Ok(Reference { version: Version::Digest(id), .. }) = wanted.image.parse()
-                && known.iter().any(|it| it.id == id.to_string())
-            {
-                // Another computer may have moved it in.
-                let save =
-                    |archive: &Path| engine.order(&["save", "--output", &archive.to_string_lossy(), &id.to_string()]);
-                if images.store().find(&wanted.image.parse()?)?.is_none() {
-                    images.adopt(&wanted, id.clone(), |archive| save(archive).map(drop))?;
-                }
-            }
-            let image = images.get(&wanted)?;
-            let files = files_of(images, &image)?;
-            slots.extend(Slot::of_service(project, service, &files)?);
-            match given.get(&name.to_string()) {
-                // Docker can pull that very image, and cannot tag one so.
-                _ if matches!(name.version, Version::Digest(_)) => {}
-                Some(digest) if *digest == image.digest => {}
-                Some(_) => note!("warning: `{}` gets another service's {name}: a tag has one image", service.name),
-                None => give_one(engine, &known, &name, &image.digest, files, images.store().roots().directory())?,
-            }
-            given.entry(name.to_string()).or_insert(image.digest);
-            anyhow::Ok(())
-        };
-        give().with_context(|| format!("cannot give Docker the image of `{}`", service.name))?;
-    }
-    Ok(slots)
-}
-
-fn give_one(
-    engine: &Engine,
-    known: &[Image],
-    name: &Reference,
-    digest: &Digest,
-    mut files: Tree,
-    scratch: &Path,
-) -> anyhow::Result<()> {
-    let digest = digest.to_string();
-    match known.iter().find(|it| it.id == digest || it.repo_digests.iter().any(|name| name.ends_with(&digest))) {
-        Some(same) if has_name(same, name) => return Ok(()),
-        Some(same) => engine.order(&["tag", &same.id, &name.to_string()]).map(drop)?,
-        None => {
-            let config = match files.resolve(Path::new(CONFIG)).map(|id| &files.node(id).kind) {
-                Some(Kind::File(data)) => serde_json::from_reader(data.open()?.1)?,
-                _ => serde_json::json!({}),
-            };
-            Path::new(CONFIG).parent().into_iter().for_each(|own| files.remove(own));
-            engine.load(&name.to_string(), &files, &config, scratch)?;
+/// The images that the VMs of the enabled services have, by service.
+pub(crate) async fn ran(project: &Project, view: &View, store: &Store) -> anyhow::Result<BTreeMap<String, Ran>> {
+    let mut all = BTreeMap::new();
+    for (name, vm) in &view.vms {
+        let is_enabled = services_of(project, vm).iter().any(|service| project.services.contains_key(service));
+        if let Some(spec) = vm.spec.as_ref().filter(|_| is_enabled) {
+            all.extend(
+                Ran::in_vm(view, &spec.is, store)
+                    .await
+                    .with_context(|| format!("cannot read the image of `{name}`"))?,
+            );
         }
     }
-    Ok(print(&format!("image {name}: given to Docker\n"))?)
+    Ok(all)
 }

@@ -5,11 +5,11 @@
 //! | `courier` | the process that does so where Docker keeps its data |
 //! | `containers` | checks, stops and resumes Docker's containers |
 //! | `places` | which of Docker's volumes and directories belongs to which volume |
-//! | `images` | takes the images, and gives them back |
+//! | `images` | takes the images, and finds those that are to go back |
 //! | `record` | how far a move has come |
 //! | `session` | what both directions begin with |
 //! | `sources`, `inflow` | find and copy the data that move in |
-//! | `outflow` | copies those that move out |
+//! | `outflow`, `room` | copy those that move out, and check that they fit |
 //! | `undo` | takes back a move in which no service has run, or abandons it |
 //! | `arrival`, `departure` | the steps of `up --from-docker` and of `down --to-docker` |
 //! | `changes` | which services an `up` moves, in either direction |
@@ -24,6 +24,7 @@ mod inflow;
 mod outflow;
 mod places;
 mod record;
+mod room;
 mod session;
 mod sources;
 mod undo;

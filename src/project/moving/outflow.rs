@@ -1,32 +1,48 @@
-//! Copies volumes into Docker's volumes and directories, after copying what those had aside.
+//! Gives Docker the images, and copies volumes into its volumes and directories, after copying what those had aside.
+//!
+//! [`Outflow::survey`] and [`Outflow::check`] change nothing in Docker. All that can be refused is refused there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
-use indicatif::HumanBytes;
+use anyhow::{Context, bail};
 use lockstep_backup::snapshots::{Kind, Settings, Snapshots};
 use lockstep_cluster::local_system::interruptible::on_a_thread;
 use lockstep_cluster::local_system::invocation::project_options;
+use lockstep_cluster::records::host_names;
 use lockstep_compose::Project;
 use lockstep_docker::client::{Engine, PROJECT_LABEL};
 use lockstep_ext4::FileSystem;
 use lockstep_hypervisor::output::{print, progress_bar};
+use lockstep_service::images::handover::Handover;
+use lockstep_service::settings::host_names::implied;
 use lockstep_tree::attributes::Provenance;
 use lockstep_tree::drain::drain;
 use lockstep_tree::read_only::Device;
-use lockstep_tree::walk::{Layout, Usage};
+use lockstep_tree::search;
+use lockstep_tree::walk::{Disk, Layout, Usage};
 
 use super::containers::{self, Containers};
 use super::courier::{Couriers, Place, Task};
 use super::places::{Layouts, Slot, layouts};
+use super::room::Room;
 use super::session::Session;
 use crate::Stack;
 
 pub struct Outflow {
+    pub images: Handover,
+    /// The slots of the volumes that move.
+    slots: Vec<Slot>,
     layouts: Layouts,
+    containers: Containers,
+    /// The names of the volumes that Docker had before the move.
+    known: BTreeSet<String>,
     /// What Docker has now, in each place that is inside no other.
     older: BTreeMap<Place, Usage>,
+    /// The file systems to which each volume is written.
+    disks: BTreeMap<String, Vec<Disk>>,
+    /// The room for the images, and for the copies of the older data.
+    room: Room,
     provenance: Provenance,
 }
 
@@ -44,7 +60,7 @@ fn compose_files(project: &Project, directory: &Path) -> Vec<PathBuf> {
 }
 
 /// The project's containers. Those that are needed for anonymous volumes are created first.
-fn provide_containers(engine: &Engine, project: &Project, slots: &[&Slot]) -> anyhow::Result<Containers> {
+fn provide_containers(engine: &Engine, project: &Project, slots: &[Slot]) -> anyhow::Result<Containers> {
     let own = containers::of_services(project, &engine.containers()?)?;
     let lacking = slots.iter().filter(|slot| slot.declared.is_none() && slot.mounted(&own).is_none());
     let services = BTreeSet::from_iter(lacking.map(|slot| slot.service.as_str()));
@@ -77,40 +93,119 @@ fn provide_volumes(engine: &Engine, project: &Project, written: &BTreeSet<String
     Ok(())
 }
 
+/// Where the slots' volumes go. An anonymous volume that Docker has yet to make gets a name that none can have.
+fn layouts_of(project: &Project, slots: &[Slot], own: &Containers) -> anyhow::Result<Layouts> {
+    let place = |slot: &Slot| slot.declared.clone().or_else(|| slot.mounted(own));
+    let mut placed = Vec::from_iter(slots.iter().filter_map(|slot| Some((slot, place(slot)?))));
+    for slot in slots {
+        if placed.iter().all(|(other, _)| other.home != slot.home) {
+            placed.push((slot, Place::Volume(slot.name())));
+        }
+    }
+    let mut layouts = layouts(project, placed)?;
+    for layout in layouts.values_mut() {
+        if let Place::Directory(path) = &layout.root {
+            layout.left_out.extend(compose_files(project, path));
+        }
+    }
+    Ok(layouts)
+}
+
+/// The places that are inside no other.
+fn outermost(layouts: &Layouts) -> Vec<Place> {
+    let places = BTreeSet::from_iter(layouts.values().flat_map(Layout::parts));
+    let is_outermost = |place: &&&Place| places.iter().filter(|outer| is_inside(place, outer)).count() == 1;
+    places.iter().filter(is_outermost).map(|&place| place.clone()).collect()
+}
+
+/// The bytes of a volume that go to each of these disks. `total`: those of all.
+fn bytes_on(system: &mut FileSystem<Device>, disks: &[Disk], total: u64) -> anyhow::Result<Vec<u64>> {
+    let mut bytes = vec![0; disks.len()];
+    for (index, Disk { inner, .. }) in disks.iter().enumerate().rev() {
+        let whole = if index == 0 { total } else { search::stored_bytes(system, inner)? };
+        let below = disks.iter().zip(&bytes).filter(|(other, _)| other.inner.starts_with(inner));
+        bytes[index] = whole.saturating_sub(below.map(|(_, bytes)| bytes).sum());
+    }
+    Ok(bytes)
+}
+
 impl Outflow {
-    /// Finds or makes a place for each of the `written` volumes. It blocks.
-    pub fn prepare(
+    /// Finds and measures a place for each of the `written` volumes. It blocks.
+    pub fn survey(
         engine: &Engine,
         couriers: &Couriers,
         project: &Project,
-        slots: &[Slot],
+        images: Handover,
         written: &BTreeSet<String>,
     ) -> anyhow::Result<Self> {
-        let slots =
-            Vec::from_iter(slots.iter().filter(|it| it.home.as_ref().is_some_and(|it| written.contains(&it.0))));
-        provide_volumes(engine, project, written)?;
-        let own = provide_containers(engine, project, &slots)?;
-        let placed = slots.into_iter().map(|slot| {
-            let place = slot.declared.clone().or_else(|| slot.mounted(&own));
-            Ok((slot, place.with_context(|| format!("Docker's container has no volume at {}", slot.name()))?))
-        });
-        let mut layouts = layouts(project, placed.collect::<anyhow::Result<_>>()?)?;
-        for layout in layouts.values_mut() {
-            if let Place::Directory(path) = &layout.root {
-                layout.left_out.extend(compose_files(project, path));
-            }
+        let mut slots = Vec::new();
+        for service in project.start_order(&[], true)? {
+            let files = images.files_of(&service.name).context("a service has no image")?;
+            slots.extend(Slot::of_service(project, service, files)?);
         }
+        slots.retain(|slot| slot.home.as_ref().is_some_and(|(volume, _)| written.contains(volume)));
+        let all = engine.containers()?;
+        let containers = containers::of_services(project, &all)?;
+        let layouts = layouts_of(project, &slots, &containers)?;
         for volume in written.iter().filter(|volume| !layouts.contains_key(*volume)) {
             note!("warning: the volume `{volume}` stays in lockstep, because no enabled service has it (--profile)");
         }
-        let places = BTreeSet::from_iter(layouts.values().flat_map(Layout::parts));
-        containers::check_other_users(&engine.containers()?, &own, &places)?;
-        let outermost =
-            places.iter().filter(|place| places.iter().filter(|outer| is_inside(place, outer)).count() == 1);
-        let measured =
-            |&place: &&Place| Ok((place.clone(), couriers.measure(Task::Prepare, &Layout::whole(place.clone()))?));
-        let older = outermost.map(measured).collect::<anyhow::Result<_>>()?;
-        Ok(Outflow { older, layouts, provenance: couriers.provenance_of_volumes()? })
+        containers::check_other_users(&all, &containers, &layouts.values().flat_map(Layout::parts).collect())?;
+
+        let known = BTreeSet::from_iter(engine.volumes()?.into_iter().map(|volume| volume.name));
+        // A remote engine does not tell a directory that is missing from one that cannot be read. `prepare` will.
+        let measure = |layout: &Layout<Place>| match &layout.root {
+            _ if layout.parts().any(|it| matches!(it, Place::Volume(name) if !known.contains(name))) => Ok(None),
+            Place::Volume(_) if layout.grafts.is_empty() => couriers.measure(Task::Survey, layout).map(Some),
+            Place::Volume(_) | Place::Directory(_) => Ok(couriers.measure(Task::Survey, layout).ok()),
+        };
+        let (mut older, mut disks, mut room) = (BTreeMap::new(), BTreeMap::new(), Room::default());
+        let of_volumes = couriers.disk_of_volumes()?;
+        room.add(&of_volumes, images.bytes()?, "the images".into());
+        for place in outermost(&layouts) {
+            let Some(usage) = measure(&Layout::whole(place.clone()))? else { continue };
+            // A directory may be a mount point, and its copy is beside it.
+            let beside = match &place {
+                Place::Volume(_) => of_volumes.clone(),
+                Place::Directory(path) => couriers.disk_at(path.parent().unwrap_or(path))?,
+            };
+            room.add(&beside, usage.stored_bytes, format!("a copy of the older data of {place}"));
+            older.insert(place, usage);
+        }
+        for (volume, layout) in &layouts {
+            let usage = match older.get(&layout.root) {
+                Some(usage) if layout.grafts.is_empty() && layout.left_out.is_empty() => Some(usage.clone()),
+                whole => measure(layout)?.or(whole.cloned()),
+            };
+            let own = match (usage, &layout.root) {
+                (Some(usage), _) => usage.disks,
+                (None, Place::Volume(_)) => vec![of_volumes.clone()],
+                (None, Place::Directory(path)) => vec![couriers.disk_at(path)?],
+            };
+            disks.insert(volume.clone(), own);
+        }
+        let provenance = couriers.provenance_of_volumes()?;
+        Ok(Outflow { images, slots, layouts, containers, known, older, disks, room, provenance })
+    }
+
+    /// Gives Docker the images, and makes the places that it lacks. It blocks.
+    pub fn prepare(mut self, engine: &Engine, couriers: &Couriers, project: &Project) -> anyhow::Result<Self> {
+        self.images.give(engine)?;
+        provide_volumes(engine, project, &self.layouts.keys().cloned().collect())?;
+        self.containers = provide_containers(engine, project, &self.slots)?;
+        if let Some(slot) = self.slots.iter().find(|it| it.declared.is_none() && it.mounted(&self.containers).is_none())
+        {
+            bail!("Docker's container has no volume at {}", slot.name());
+        }
+        self.layouts = layouts_of(project, &self.slots, &self.containers)?;
+        for place in outermost(&self.layouts) {
+            // A new volume has at most the files of its image.
+            let is_new = matches!(&place, Place::Volume(name) if !self.known.contains(name));
+            if !is_new && !self.older.contains_key(&place) {
+                self.older.insert(place.clone(), couriers.measure(Task::Prepare, &Layout::whole(place))?);
+            }
+        }
+        Ok(self)
     }
 
     /// No process of a rootless engine can give a file to another user of the host, or even tell which that is.
@@ -161,22 +256,49 @@ impl Outflow {
         result
     }
 
-    /// The older data move aside, so each of Docker's file systems needs room for the current ones.
-    pub async fn check_room(&self, stack: &Stack<'_>) -> anyhow::Result<()> {
-        let mut current = BTreeMap::new();
-        self.for_each_volume(stack, async |volume, _, bytes| {
-            current.insert(volume.clone(), bytes);
+    /// Fails if the data do not fit, or if a service would not find them in Docker. Warns of what will differ there.
+    pub async fn check(&self, stack: &Stack<'_>) -> anyhow::Result<()> {
+        let (project, mut room) = (stack.project, self.room.clone());
+        let kept = host_names::read(&stack.managed.writer.sessions, &project.name).await?;
+        let mut named_after_hosts = BTreeMap::new();
+        self.for_each_volume(stack, async |volume, mut system, total| {
+            let users = self.slots.iter().filter(|slot| slot.home.as_ref().is_some_and(|it| it.0 == *volume));
+            let names = users.flat_map(|Slot { service, .. }| {
+                implied(project, &project.services[service], &kept).into_iter().map(|name| (name, service.clone()))
+            });
+            let (names, disks) = (BTreeMap::from_iter(names), self.disks[volume].clone());
+            let (bytes, found) = on_a_thread(move || {
+                // Erlang's servers, such as RabbitMQ, keep their data in a directory `NODE@HOST`.
+                let user = |entry: &[u8]| names.get_key_value(str::from_utf8(entry).ok()?.rsplit_once('@')?.1);
+                let paths =
+                    if names.is_empty() { Vec::new() } else { search::find(&mut system, |it| user(it).is_some())? };
+                let found = paths.into_iter().filter_map(|path| {
+                    let (name, service) = user(path.file_name()?.as_encoded_bytes())?;
+                    Some((service.clone(), (name.clone(), path)))
+                });
+                let found = Vec::from_iter(found);
+                Ok((bytes_on(&mut system, &disks, total)?, found))
+            })
+            .await?;
+            named_after_hosts.extend(found);
+            for (disk, bytes) in self.disks[volume].iter().zip(bytes) {
+                room.replace(disk, bytes, format!("the current data of {}", self.layouts[volume].root));
+            }
             Ok(())
         })
         .await?;
-        let mut needed = BTreeMap::<u64, u64>::new();
-        for (place, older) in &self.older {
-            let inside = self.layouts.iter().filter(|(_, layout)| is_inside(&layout.root, place));
-            let sum = needed.entry(older.device).or_default();
-            *sum += older.stored_bytes.max(inside.map(|(volume, _)| current[volume]).sum());
-            let (bytes, free) = (HumanBytes(*sum), HumanBytes(older.free_bytes));
-            ensure!(*sum <= older.free_bytes, "the file system of {place} needs {bytes}, and has {free}");
+        room.check()?;
+        for (service, (name, path)) in &named_after_hosts {
+            let fact = format!("`{service}` keeps data under its host name, in {:?}", path.display().to_string());
+            let own = self.containers.get(service).filter(|it| it.config.hostname == *name);
+            match own.is_some_and(|container| self.images.is_image_of(service, container)) {
+                true => note!("warning: {fact}. Before Docker replaces its container, give it `hostname: \"{name}\"`"),
+                false => {
+                    bail!("{fact}, and a new container would start without them. First give it `hostname: \"{name}\"`")
+                }
+            }
         }
+        self.images.warnings.iter().for_each(|warning| note!("warning: {warning}"));
         Ok(())
     }
 

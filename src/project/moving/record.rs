@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{anyhow, bail};
+use anyhow::{anyhow, bail, ensure};
 use lockstep_cluster::local_system::invocation::COMPOSE;
+use lockstep_cluster::records::host_names;
 use lockstep_cluster::records::table::Table;
 use lockstep_store::catalogue::Catalogue;
 use serde::{Deserialize, Serialize};
@@ -110,11 +111,18 @@ impl Stack<'_> {
     }
 
     pub(super) async fn record_move(&self, record: &Move) -> anyhow::Result<()> {
+        // The services start under the host names of their containers.
+        if record.phase == Phase::Starting {
+            let names = || record.containers.iter().filter_map(|it| Some((it.service.clone(), it.host_name.clone()?)));
+            host_names::change(&self.managed.writer.sessions, &self.project.name, |all| all.extend(names())).await?;
+        }
         self.moves().change(|all| _ = all.insert(self.project.name.clone(), record.clone())).await
     }
 
     /// When Docker has the services of this move again.
     pub(super) async fn remove_move(&self, record: &Move) -> anyhow::Result<()> {
+        let forget = |all: &mut host_names::HostNames| all.retain(|service, _| !record.services.contains(service));
+        host_names::change(&self.managed.writer.sessions, &self.project.name, forget).await?;
         match &record.others {
             Some(others) => self.record_move(others).await,
             None => self.moves().change(|all| _ = all.remove(&self.project.name)).await,
@@ -132,6 +140,7 @@ impl Stack<'_> {
             ),
             Phase::Left { .. } => Err(record.unfinished_departure(name)),
             Phase::Starting => {
+                self.post_notices(&record).await;
                 self.forget_in_docker(|service| record.services.contains(service)).await?;
                 self.record_move(&Move { phase: Phase::Moved, ..record.joined() }).await
             }
@@ -139,20 +148,32 @@ impl Stack<'_> {
         }
     }
 
+    /// Has `docker compose run` warn of the services of a move. They run already, so a failure is no reason to go back.
+    async fn post_notices(&self, record: &Move) {
+        let (project, own) = (self.project.name.clone(), record.clone());
+        let posted = self.ask_docker(move |engine| {
+            ensure!(engine.info()?.name == own.engine, "this is not the Docker Engine of `{}`", own.engine);
+            engine.post_notices(&project, &own.services)
+        });
+        if let Err(error) = posted.await {
+            note!("warning: `docker compose run` will not say that its data are old: {error:#}");
+        }
+    }
+
     /// After the project's volumes were deleted.
     pub(crate) async fn forget_move(&self) -> anyhow::Result<()> {
+        host_names::change(&self.managed.writer.sessions, &self.project.name, BTreeMap::clear).await?;
         let Some(record) = self.own_move().await? else { return Ok(()) };
         self.discard_copies(&record).await?;
         let record = record.joined();
-        if !record.containers.is_empty() {
-            let (project, own) = (self.project.name.clone(), record.clone());
-            let unbarred = self.ask_docker(move |engine| {
-                containers::release_names(engine, &project, &own.services)?;
-                containers::unbar(engine, &own.containers)
-            });
-            let is_barred = !unbarred.await.is_ok_and(|count| count > 0);
-            containers::print_restoring_commands(&record.containers, is_barred);
-        }
+        let (project, own) = (self.project.name.clone(), record.clone());
+        let unbarred = self.ask_docker(move |engine| {
+            engine.remove_notices(&project, &own.services)?;
+            containers::release_names(engine, &project, &own.services)?;
+            containers::unbar(engine, &own.containers)
+        });
+        let is_barred = !unbarred.await.is_ok_and(|count| count > 0);
+        containers::print_restoring_commands(&record.containers, is_barred);
         self.remove_move(&record).await
     }
 

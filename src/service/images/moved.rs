@@ -8,6 +8,7 @@ use lockstep_compose::{Project, PullPolicy, Service};
 use lockstep_image::oci::Digest;
 use lockstep_image::reference::{Reference, Version};
 use lockstep_image::store::{Pulled, Store};
+use lockstep_image::tree::Tree;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Images;
@@ -80,22 +81,18 @@ impl Images {
         Ok(image)
     }
 
-    /// Gives a service the image with this ID. If the store lacks it, `save` writes it to the file that it is given.
+    /// Gives a service the image with this ID. If the store lacks it, `read` gets its files, with a directory for temporary
+    /// ones.
     pub fn adopt(
         &self,
         service: &Service,
         id: Digest,
-        save: impl FnOnce(&Path) -> anyhow::Result<()>,
+        read: impl FnOnce(&Path) -> anyhow::Result<Tree>,
     ) -> anyhow::Result<()> {
         let own_name = self.moved_name(service)?.context("the images are of no project")?;
         let image = match self.store.find(&Reference { version: Version::Digest(id.clone()), ..own_name.clone() })? {
             Some(known) => Pulled { name: own_name.to_string(), ..known },
-            None => {
-                let roots = self.store.roots();
-                let scratch = tempfile::tempdir_in(roots.directory().parent().context("the store has no directory")?)?;
-                let archive = scratch.path().join("image.tar");
-                save(&archive).and_then(|()| self.store.import(&own_name, id, &archive))?
-            }
+            None => self.store.import_files(&own_name, id, &read(self.store.roots().directory())?)?,
         };
         self.store.add(&image)?;
         // For the commands that know an image only by its name.

@@ -144,6 +144,11 @@ impl GuestKind {
     }
 }
 
+/// The host name that a container gets from its VM.
+pub fn host_name_of(vm: &str) -> String {
+    vm.chars().take(MAX_HOST_NAME).map(|letter| if is_in_host_name(letter) { letter } else { '-' }).collect()
+}
+
 impl Launch {
     /// The launch of a guest without settings, devices and protection.
     pub fn new(guest: GuestKind) -> Self {
@@ -155,9 +160,7 @@ impl Launch {
     /// Gives a container the name of its VM, unless it has one. A record never has that name.
     pub fn name_after(&mut self, vm: &str) {
         if self.options.program.is_container && self.options.program.hostname.is_none() {
-            let letters =
-                vm.chars().take(MAX_HOST_NAME).map(|letter| if is_in_host_name(letter) { letter } else { '-' });
-            self.options.program.hostname = Some(letters.collect());
+            self.options.program.hostname = Some(host_name_of(vm));
         }
     }
 

@@ -5,6 +5,7 @@ mod story;
 
 use serde_json::json;
 use support::computers::{Computers, Layout};
+use support::docker::Engine;
 use support::registry::Image;
 
 /// Serves /data, and ends when it is asked to.
@@ -17,7 +18,11 @@ struct Shop(Computers);
 
 impl Shop {
     fn on(computers: Computers, file: &str) -> Self {
-        computers.start_docker("a");
+        Self::with_engine(computers, Engine::Recent, file)
+    }
+
+    fn with_engine(computers: Computers, engine: Engine, file: &str) -> Self {
+        computers.start_engine("a", engine);
         computers.load_into_docker("a", "app:1", &Image::busybox(json!({ "Env": ["PATH=/bin"] })));
         computers.run("a", "mkdir /srv/shop");
         let shop = Shop(computers);
@@ -67,21 +72,33 @@ impl Shop {
 
 #[test]
 fn services_of_both_engines_reach_each_other_and_change_sides() {
+    reach_each_other_and_change_sides(Engine::Recent);
+}
+
+#[test]
+fn so_they_do_with_the_old_engine() {
+    reach_each_other_and_change_sides(Engine::Old);
+}
+
+fn reach_each_other_and_change_sides(engine: Engine) {
     let file = |vault: &str| {
         format!(
             "services:
-  vault: {{{SERVER}, volumes: ['data:/data'], networks: {{default: {{aliases: [safe]}}}}, x-lockstep: {{engine: {vault}}}}}
+  vault: {{{SERVER}, volumes: ['data:/data'], networks: {{default: {{aliases: [safe]}}}}, x-lockstep: {{engine: {vault}}},
+    environment: [VIRTUAL_HOST=vault.example, VIRTUAL_PORT=80, PASSWORD=secret, ZEROSSL_API_KEY=secret]}}
   films: {{{SERVER}, volumes: ['/srv/films:/data'], devices: [/dev/null], pid: host, {IN_DOCKER}}}
 volumes: {{data: }}"
         )
     };
-    let shop = Shop::alone(&file("lockstep"));
+    let shop = Shop::with_engine(Computers::up(Layout::Routed, &["a"]), engine, &file("lockstep"));
     shop.run(&format!("mkdir /srv/films; {UP}; head -c 3000000 /dev/urandom >/srv/films/new"));
     let sum = shop.run("md5sum </srv/films/new");
     assert_eq!(shop.exec("vault", "wget -qO /data/copy films/new; md5sum </data/copy"), sum);
     assert_eq!(shop.exec("films", "wget -qO- safe/copy | md5sum"), sum);
     shop.says("lockstep compose ps | grep films", "in Docker, not protected");
     shop.refuses("docker compose up -d", "shop-vault-1");
+    let variables = shop.run("docker inspect --format '{{join .Config.Env \" \"}}' shop-vault-1");
+    assert!(variables.contains("VIRTUAL_HOST=vault.example VIRTUAL_PORT=80") && !variables.contains("secret"));
 
     shop.write(&file("docker"));
     shop.says(UP, "moving `vault` to Docker");

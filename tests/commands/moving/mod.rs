@@ -2,6 +2,7 @@
 
 mod abandoned;
 mod cluster;
+mod exact;
 mod kills;
 
 use std::fs;
@@ -9,6 +10,7 @@ use std::fs;
 use serde_json::{Value, json};
 use support::computers::{Computers, Layout};
 use support::count_from;
+use support::docker::Engine;
 use support::registry::{Image, Layer};
 
 const IN: &str = "lockstep compose up -d --from-docker";
@@ -22,8 +24,13 @@ struct Shop(Computers);
 impl Shop {
     /// The image has these `VOLUME`s.
     fn with(volumes: Value, file: &str) -> Self {
-        let shop = Shop(Computers::up(Layout::Routed, &["a"]));
-        shop.0.start_docker("a");
+        Self::on(Computers::up(Layout::Routed, &["a"]), Engine::Recent, volumes, file)
+    }
+
+    /// The shop is on the computer `a`.
+    fn on(computers: Computers, engine: Engine, volumes: Value, file: &str) -> Self {
+        let shop = Shop(computers);
+        shop.0.start_engine("a", engine);
         let image = Image::busybox(json!({ "Env": ["PATH=/bin"], "Volumes": volumes }));
         shop.0.load_into_docker("a", "app:1", &image);
         shop.0.load_into_docker("a", "app:newer", &image.with(Layer::default().file("newer", "").gzip()));
@@ -62,8 +69,19 @@ impl Shop {
 
 #[test]
 fn a_project_moves_in_and_out_with_all_its_data() {
+    moves_in_and_out(Engine::Recent);
+}
+
+#[test]
+fn so_it_does_with_the_old_engine() {
+    moves_in_and_out(Engine::Old);
+}
+
+fn moves_in_and_out(engine: Engine) {
     let mounts = r#"["data:/data", "shared:/shared", "./folder:/folder"]"#;
-    let shop = Shop::with(
+    let shop = Shop::on(
+        Computers::up(Layout::Routed, &["a"]),
+        engine,
         json!({ "/anonymous": {}, "/data/nested": {} }),
         &format!(
             "services: {{app: {{{IDLE}, restart: always, ports: ['8080:80'], volumes: {mounts}}}}}\n\
@@ -73,7 +91,8 @@ fn a_project_moves_in_and_out_with_all_its_data() {
     let write =
         |text| format!("for place in data data/nested anonymous shared folder; do echo {text} >>/$place/rows; done");
     let list = "find /data /anonymous /shared /folder | sort | xargs stat -c \"%N %F %a %u %g %Y\"; \
-                stat -c \"%h %s\" /data/rows /data/holes; cat /*/rows /data/nested/rows; test ! -e /newer";
+                stat -c \"%h %s\" /data/rows /data/holes; cat /*/rows /data/nested/rows; test ! -e /newer; \
+                hostname; grep -cw $(hostname) /etc/hosts";
     let attribute = |code| shop.run(&format!("python3 -c \"import os; file = 'folder/rows'; {code}\""));
     shop.run("docker volume create shared; docker compose up -d; docker tag app:newer app:1");
     shop.exec("docker", &write("docker"));
@@ -89,17 +108,21 @@ fn a_project_moves_in_and_out_with_all_its_data() {
     assert!(said.contains("outside of its volumes, which stay in Docker: /etc/key") && said.contains(OUT), "{said}");
     assert_eq!(shop.container(), "false no");
     assert_eq!(shop.exec("lockstep", list), before);
+    let one_off = || shop.run("docker compose run --rm -T app true");
+    assert!(one_off().contains("shop-app-HAS-MOVED-TO-LOCKSTEP"));
     shop.exec("lockstep", &format!("{}; rm /data/gone", write("lockstep")));
     let after = shop.exec("lockstep", list);
     let again = shop.run(&format!("lockstep compose up -d; {IN}"));
     assert!(again.matches("nothing changes").count() == 2 && !again.contains("warning"), "{again}");
     // The stopped container still has a volume of its own at /data/nested.
     shop.run("lockstep compose down; lockstep compose up -d");
+    assert_eq!(shop.exec("lockstep", list), after);
 
     shop.run(OUT);
     assert_eq!(shop.container(), "false always");
     shop.run("docker compose up -d");
     assert_eq!(shop.exec("docker", list), after);
+    assert!(!one_off().contains("LOCKSTEP"));
     assert_eq!(attribute("print(os.getxattr(file, 'user.tag'))"), "b'kept'\n");
     assert_eq!(shop.exec("docker", "stat -c %b /data/holes"), "0\n");
     // Docker's data were not changed before they were copied aside.
@@ -228,7 +251,10 @@ fn services_that_share_a_vm_keep_their_own_data() {
     };
     shop.run("docker compose up -d");
     add_row("docker", 1);
+    let host_names = |tool| shop.run(&format!("for name in app db; do {tool} compose exec -T $name hostname; done"));
+    let before = host_names("docker");
     shop.run(IN);
+    assert_eq!(host_names("lockstep"), before);
     add_row("lockstep", 2);
     shop.run(&format!("{OUT}; docker compose up -d"));
     add_row("docker", 3);
