@@ -1,4 +1,5 @@
-//! Takes a snapshot before a command lets a new image boot. Whatever fails here costs a warning, and never the command.
+//! Takes a snapshot before a command lets a new image boot, or a project's new settings. Whatever fails here costs a
+//! warning, and never the command.
 //!
 //! It also chooses the default of a rollback: the snapshot before the update, which may take several commands.
 
@@ -20,6 +21,7 @@ use lockstep_spec::VmSpec;
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::timeout;
 
+use crate::projects::{self, Version};
 use crate::snapshots::{Cause, Kind, Owner, Settings, Snapshot, Snapshots, State, table};
 
 /// Turns these snapshots off, unless it is empty, `0`, `no` or `false`.
@@ -50,6 +52,8 @@ pub struct Safeguard {
     is_enabled: bool,
     /// The settings before the command, with those that `compose down` has kept.
     pub before: Settings,
+    /// The project's files that the command applies.
+    files: Option<Version>,
     /// The owner's snapshots before earlier updates.
     earlier: Vec<Snapshot>,
     /// Volumes to save although no VM has them.
@@ -60,6 +64,8 @@ pub struct Safeguard {
     starts: BTreeSet<String>,
     /// The services that belong to its update, although only a later command starts them.
     pub postponed: BTreeSet<String>,
+    /// Whether the project's services have its current files when the command has succeeded.
+    pub applies_files: bool,
     taken: OnceCell<Option<Snapshot>>,
     /// The VMs whose new images are accounted for.
     compared: Mutex<BTreeSet<String>>,
@@ -77,6 +83,10 @@ impl Safeguard {
             if let Some(kept) = earlier.iter().rfind(|it| it.state == State::SettingsOnly) {
                 before.vms = Settings::read(&sessions, &kept.name).await?.vms.into_iter().chain(before.vms).collect();
             }
+            let files = before.files;
+            if files.is_some() {
+                before.files = projects::table(&sessions).read().await?.get(owner.name()).and_then(|row| row.applied());
+            }
             let is_enabled = is_enabled && !is_turned_off();
             let (more_volumes, changes_several, starts, postponed, taken, compared, recorded) = Default::default();
             anyhow::Ok(Self {
@@ -84,11 +94,13 @@ impl Safeguard {
                 owner,
                 is_enabled,
                 before,
+                files,
                 earlier,
                 more_volumes,
                 changes_several,
                 starts,
                 postponed,
+                applies_files: true,
                 taken,
                 compared,
                 recorded,
@@ -147,8 +159,13 @@ impl Safeguard {
         if compared.contains(vm) {
             return;
         }
-        let news_for =
-            async |settings: &Settings| cause::between(view, settings.vms.get(vm).map(|it| &it.spec), wanted).await;
+        let news_for = async |settings: &Settings| {
+            let old = settings.vms.get(vm).map(|it| &it.spec);
+            let has_new_files = settings.files.zip(self.files).is_some_and(|(old, new)| old.files != new.files);
+            let has_new_settings = old.is_some_and(|old| old.until_boot_of(wanted).next_boot.is_some());
+            let reconfigures = boots && has_new_files && has_new_settings;
+            cause::between(view, old, wanted).await.or(reconfigures.then_some(Cause::Configuration))
+        };
         if let Some(cause) = Box::pin(news_for(&self.before)).await {
             Box::pin(self.before_update(cause, news_for)).await;
             compared.insert(vm.into());
@@ -247,6 +264,10 @@ impl Safeguard {
 
     /// The command has succeeded. `is_whole`: it was for all services, so what `compose down` has kept is outdated.
     pub async fn succeed(&self, is_whole: bool) {
+        if self.applies_files && self.files != self.before.files {
+            let settled = projects::settle(&self.sessions, self.owner.name()).await;
+            settled.unwrap_or_else(|error| note!("warning: {error:#}"));
+        }
         let has_updated = self.recorded.lock().await.cause.is_some();
         if has_updated || self.earlier.iter().any(|it| it.is_pending) {
             let finish = |it: &mut Snapshot| {

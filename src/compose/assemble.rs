@@ -134,7 +134,8 @@ impl Assembler<'_> {
         let first = files.first().ok_or_else(|| entry.problem("expected a file, or a mapping with `path`"))?;
         let directory = entry.get("project_directory").and_then(|field| field.host_path());
         let directory = directory.unwrap_or_else(|| paths::parent(first));
-        let env_files = entry.get("env_file").map_or_else(|| discover::default_env_file(&directory), host_paths);
+        let env_files =
+            entry.get("env_file").map_or_else(|| discover::default_env_file(&directory, self.report), host_paths);
         let outer = &entry.node.origin.variables;
         entry.spend(outer.iter().map(|(name, value)| name.len() + value.len() + 64).sum());
         let mut variables = Variables::clone(outer);

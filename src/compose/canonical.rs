@@ -67,7 +67,7 @@ fn document(project: &Project) -> Document<'_> {
             let section = if *section == "secrets" { &mut document.secrets } else { &mut document.configs };
             let value = match (variable, &file.source) {
                 (Some(variable), _) => json!({ "environment": variable }),
-                (None, FileSource::Path(file)) => json!({ "file": path(file) }),
+                (None, FileSource::Path(file)) => json!({ "file": path(project.inputs.original(file)) }),
                 (None, FileSource::Text(text)) => json!({ "content": text }),
             };
             section.insert(key, value);
@@ -93,7 +93,7 @@ fn document(project: &Project) -> Document<'_> {
         document.volumes.insert(key, compact(value));
     }
     if let Some(ScheduleSettings { timing, timezone, keep, to, env_file }) = &project.snapshots {
-        let env_file = env_file.as_deref().map(path);
+        let env_file = env_file.as_deref().map(|file| path(project.inputs.original(file)));
         let mut value = compact(json!({ "timezone": timezone, "keep": keep, "to": to, "env_file": env_file }));
         timing.iter().map(Timing::to_key).for_each(|(key, text)| value[key] = text.into());
         document.own.insert("snapshots", value);
@@ -237,9 +237,10 @@ fn volumes(project: &Project, service: &Service) -> Vec<Value> {
         json!({ "type": "volume", "source": source, "target": mount.target, "read_only": mount.read_only, "volume": volume })
     });
     let binds = service.files.iter().filter_map(|file| match (&file.declared, &file.source) {
-        (Declared::Bind, FileSource::Path(source)) => Some(
-            json!({ "type": "bind", "source": path(source), "target": file.target, "read_only": !file.is_writable }),
-        ),
+        (Declared::Bind, FileSource::Path(source)) => {
+            let source = path(project.inputs.original(source));
+            Some(json!({ "type": "bind", "source": source, "target": file.target, "read_only": !file.is_writable }))
+        }
         _ => None,
     });
     let socket =

@@ -5,7 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use crate::error::Report;
 use crate::field::Field;
+use crate::interpolate::look_up;
 use crate::model::Declared;
 use crate::node::{Node, Value};
 use crate::resources::{Bind, Found, Resources};
@@ -36,7 +38,7 @@ impl Project {
 }
 
 /// The directory that an entry of `volumes` would write to. It reports nothing, because its service is disabled.
-fn written_by(entry: &Node) -> Option<PathBuf> {
+fn written_by(entry: &Node, report: &Report) -> Option<PathBuf> {
     let text = |key| entry.get(key).and_then(Node::text);
     let (source, read_only) = match entry.text().map(|short| Vec::from_iter(short.split(':'))) {
         Some(parts) if parts.len() > 1 && parts[0].starts_with(['.', '/', '~']) => {
@@ -46,10 +48,14 @@ fn written_by(entry: &Node) -> Option<PathBuf> {
         None => (text("source").filter(|_| text("type") == Some("bind"))?, text("read_only") == Some("true")),
     };
     let path = match source.strip_prefix('~') {
-        Some(rest) => paths::absolute(&entry.origin.directory, entry.origin.variables.get("HOME")?.clone() + rest),
+        Some(rest) => {
+            let home = look_up(&[&entry.origin.variables], "HOME", report)?;
+            paths::absolute(&entry.origin.directory, home.to_owned() + rest)
+        }
         None => paths::absolute(&entry.origin.directory, source),
     };
-    (!read_only && (path.is_dir() || !path.exists())).then_some(path)
+    let located = report.locate(&path);
+    (!read_only && (located.is_dir() || !located.exists())).then_some(path)
 }
 
 /// Those of all disabled services, each with one of them.
@@ -57,7 +63,8 @@ fn written_by_disabled<'a>(disabled: &BTreeMap<&'a str, Field<'_>>) -> BTreeMap<
     let mut written = BTreeMap::new();
     for (name, service) in disabled {
         if let Some(Value::List(entries)) = service.node.get("volumes").map(|node| &node.value) {
-            written.extend(entries.iter().filter_map(written_by).map(|path| (path, *name)));
+            written
+                .extend(entries.iter().filter_map(|entry| written_by(entry, service.report)).map(|path| (path, *name)));
         }
     }
     written

@@ -13,6 +13,9 @@ const FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "
 const OVERRIDES: [&str; 4] =
     ["compose.override.yml", "compose.override.yaml", "docker-compose.override.yml", "docker-compose.override.yaml"];
 const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
+/// The variables that choose a project's files and profiles.
+const SETTINGS: [&str; 5] =
+    ["COMPOSE_FILE", "COMPOSE_PATH_SEPARATOR", "COMPOSE_ENV_FILES", "COMPOSE_DISABLE_ENV_FILE", "COMPOSE_PROFILES"];
 const NAME_RULE: &str = "at most 255 lower-case letters, digits, `_` and `-`, and starts with a letter or digit";
 
 /// Where a project is.
@@ -25,14 +28,19 @@ pub(crate) struct Found {
 }
 
 pub(crate) fn project(source: &Source, report: &Report) -> Result<Found, Problem> {
+    SETTINGS.into_iter().for_each(|name| report.consult(name));
     let start = start_directory(source);
     let mut variables = source.environment.clone();
-    add_variables(&env_files(source, &start), &source.working_directory, &mut variables, report)?;
+    add_variables(&env_files(source, &start, report), &source.working_directory, &mut variables, report)?;
     let files = files(source, &start, &variables, report)?;
     let directory = if source.project_directory.is_some() { start.clone() } else { paths::parent(&files[0]) };
     if directory != start {
-        add_variables(&env_files(source, &directory), &source.working_directory, &mut variables, report)?;
+        add_variables(&env_files(source, &directory, report), &source.working_directory, &mut variables, report)?;
     }
+    let mut inputs = report.inputs.borrow_mut();
+    let read = Vec::from_iter(inputs.texts.keys().cloned());
+    inputs.relative.extend(files.iter().cloned().chain(read));
+    drop(inputs);
     let mut found = Found { name: String::new(), has_explicit_name: false, files, directory, variables };
     let explicit = match given_name(source, &found.variables)? {
         None => written_name(source, &found, report)?,
@@ -51,7 +59,7 @@ pub(crate) fn project(source: &Source, report: &Report) -> Result<Found, Problem
 pub(crate) fn name(source: &Source, report: &Report) -> Result<String, Problem> {
     let mut variables = source.environment.clone();
     if given_name(source, &variables)?.is_none() {
-        let files = env_files(source, &start_directory(source));
+        let files = env_files(source, &start_directory(source), report);
         add_variables(&files, &source.working_directory, &mut variables, report)?;
     }
     match given_name(source, &variables)? {
@@ -73,7 +81,7 @@ fn setting<'a>(variables: &'a Variables, name: &str) -> Option<&'a str> {
     variables.get(name).map(String::as_str).filter(|value| !value.is_empty())
 }
 
-fn env_files(source: &Source, directory: &Path) -> Vec<PathBuf> {
+fn env_files(source: &Source, directory: &Path, report: &Report) -> Vec<PathBuf> {
     let absolute = |file: &Path| paths::absolute(&source.working_directory, file);
     let disable = setting(&source.environment, "COMPOSE_DISABLE_ENV_FILE");
     if !source.env_files.is_empty() {
@@ -83,13 +91,14 @@ fn env_files(source: &Source, directory: &Path) -> Vec<PathBuf> {
     } else if disable.is_some_and(|value| value == "1" || value.eq_ignore_ascii_case("true")) {
         Vec::new()
     } else {
-        default_env_file(directory)
+        default_env_file(directory, report)
     }
 }
 
 /// `.env`, unless it is missing or a directory, such as Python's virtual environment.
-pub(crate) fn default_env_file(directory: &Path) -> Vec<PathBuf> {
-    Some(directory.join(".env")).filter(|file| file.exists() && !file.is_dir()).into_iter().collect()
+pub(crate) fn default_env_file(directory: &Path, report: &Report) -> Vec<PathBuf> {
+    let is_there = |file: &PathBuf| report.locate(file).metadata().is_ok_and(|found| !found.is_dir());
+    Some(directory.join(".env")).filter(is_there).into_iter().collect()
 }
 
 /// Adds those variables of the files that are not yet set. A later file overrides an earlier one.
@@ -129,12 +138,15 @@ fn files(source: &Source, start: &Path, variables: &Variables, report: &Report) 
         }
     }
     let (names, start) = (FILES.join(", "), start.display());
-    let remedy = "name one with `-f`, or a project that exists with `-p`";
+    let remedy = match source.project_name {
+        Some(_) => "name one with `-f`",
+        None => "name one with `-f`, or a project that exists with `-p`",
+    };
     Err(Problem::new(None, format!("no Compose file ({names}) is in {start} or its parents; {remedy}")))
 }
 
 fn first_of(names: &[&str], directory: &Path, report: &Report) -> Option<PathBuf> {
-    let mut present = names.iter().filter(|name| directory.join(name).exists());
+    let mut present = names.iter().filter(|name| report.locate(&directory.join(name)).exists());
     let first = present.next()?;
     for other in present {
         report.warn(Problem::new(None, format!("{other} is not read, because {first} is in the same directory")));

@@ -42,7 +42,7 @@ pub(crate) fn parse(
                 Assigned::Literal(value) | Assigned::Template(value) if value.contains(NOT_UTF_8) => {
                     return Err(problem(&format!("the value of {name} is not UTF-8 text")));
                 }
-                Assigned::Inherited => look_up(outer, name).map(str::to_owned),
+                Assigned::Inherited => look_up(outer, name, report).map(str::to_owned),
                 Assigned::Literal(value) => Some(value),
                 Assigned::Template(value) => Some(Interpolator { scopes: &scopes, file, line, report }.text(&value)?),
             };

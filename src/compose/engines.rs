@@ -146,10 +146,11 @@ fn check_data(project: &Project, whole: &Project, (own, field): (&str, &Field<'_
         BTreeSet::from_iter(volumes.filter(|it| it.host_directory.is_none() && !it.is_anonymous).map(|it| &it.name))
     };
     named(own).intersection(&named(other)).for_each(|name| refuse(format!("the volume `{name}`"), ""));
-    let directories = whole.needs[own].binds.iter().filter(|bind| bind.path.is_dir() || !bind.path.exists());
+    let is_file = |path: &Path| field.report.locate(path).metadata().is_ok_and(|found| !found.is_dir());
+    let directories = whole.needs[own].binds.iter().filter(|bind| !is_file(&bind.path));
     for (bind, other_bind) in directories.flat_map(|bind| whole.needs[other].binds.iter().map(move |it| (bind, it))) {
         let (ours, theirs) = (real(&bind.path), real(&other_bind.path));
-        let is_written = !bind.read_only || (!other_bind.read_only && !theirs.is_file());
+        let is_written = !bind.read_only || (!other_bind.read_only && !field.report.locate(&other_bind.path).is_file());
         let shown = bind.path.display();
         // A monitor or a backup tool that reads the whole host only misses these data.
         let reads_around = other_bind.read_only && real(&project.directory).starts_with(&theirs) && theirs != ours;

@@ -3,6 +3,11 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use crate::inputs::Inputs;
+use crate::source::Source;
 
 /// What all files of a project may expand to, through aliases, variables, `extends` and `include`.
 const BUDGET_BYTES: usize = 32 << 20;
@@ -104,11 +109,30 @@ pub(crate) struct Report {
     suggestions: Cell<usize>,
     /// See [`Source::tolerates_absence`](crate::Source::tolerates_absence).
     pub tolerates_absence: bool,
+    pub inputs: Rc<RefCell<Inputs>>,
 }
 
 impl Report {
-    pub fn new(tolerates_absence: bool) -> Self {
-        Report { tolerates_absence, ..Report::default() }
+    pub fn new(source: &Source) -> Self {
+        let inputs = Rc::new(RefCell::new(Inputs { source: source.clone(), ..Inputs::default() }));
+        Report { tolerates_absence: source.tolerates_absence, inputs, ..Report::default() }
+    }
+
+    /// A report on the same computer's files, for keys that Docker Compose judges.
+    pub fn unheard(&self) -> Self {
+        Report { tolerates_absence: true, inputs: self.inputs.clone(), ..Report::default() }
+    }
+
+    /// See [`Source::locate`]. Every access to the host's files goes through here, so that the inputs are complete.
+    pub fn locate(&self, path: &Path) -> PathBuf {
+        let mut inputs = self.inputs.borrow_mut();
+        inputs.examined.insert(path.into());
+        inputs.source.locate(path)
+    }
+
+    /// Notes that the project depends on a variable.
+    pub fn consult(&self, name: &str) {
+        self.inputs.borrow_mut().variables.insert(name.into());
     }
 
     pub fn refuse(&self, problem: Problem) {

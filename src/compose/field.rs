@@ -219,6 +219,7 @@ impl<'a> Field<'a> {
 
     /// The value of a variable, as the file of this field sees it.
     pub fn variable(&self, name: &str) -> Option<String> {
+        self.report.consult(name);
         let value = self.node.origin.variables.get(name)?;
         self.spend(value.len()).map(|()| value.clone())
     }
@@ -233,7 +234,11 @@ impl<'a> Field<'a> {
         self.spend(directory.as_os_str().len())?;
         match path.strip_prefix('~') {
             None if path.is_empty() => self.invalid("the path is empty"),
-            None => Some(paths::absolute(directory, path)),
+            None => {
+                let absolute = paths::absolute(directory, path);
+                self.report.inputs.borrow_mut().relative.extend((!path.starts_with('/')).then(|| absolute.clone()));
+                Some(absolute)
+            }
             Some(rest) if rest.is_empty() || rest.starts_with('/') => match self.variable("HOME") {
                 Some(home) => Some(paths::absolute(directory, home + rest)),
                 None => self.invalid("`~` needs the variable HOME"),

@@ -24,7 +24,8 @@ pub(crate) fn tree(node: &mut Node, report: &Report) {
 }
 
 /// The first value of a variable in these scopes.
-pub(crate) fn look_up<'a>(scopes: &[&'a Variables], name: &str) -> Option<&'a str> {
+pub(crate) fn look_up<'a>(scopes: &[&'a Variables], name: &str, report: &Report) -> Option<&'a str> {
+    report.consult(name);
     scopes.iter().find_map(|scope| scope.get(name)).map(String::as_str)
 }
 
@@ -67,7 +68,7 @@ impl Interpolator<'_> {
     }
 
     fn variable(&self, name: &str, output: &mut String) -> Result<(), String> {
-        let value = look_up(self.scopes, name).unwrap_or_else(|| {
+        let value = look_up(self.scopes, name, self.report).unwrap_or_else(|| {
             let message = format!("the variable {name} is not set, so it is empty");
             self.report.warn(Problem::new(Some((self.file, self.line)), message));
             ""
@@ -86,7 +87,8 @@ impl Interpolator<'_> {
         } else if rest.is_empty() {
             return self.variable(name, output);
         }
-        let has_value = look_up(self.scopes, name).is_some_and(|value| !(rest.starts_with(':') && value.is_empty()));
+        let has_value =
+            look_up(self.scopes, name, self.report).is_some_and(|value| !(rest.starts_with(':') && value.is_empty()));
         let (operator, argument) = rest.strip_prefix(':').unwrap_or(rest).split_at_checked(1).ok_or_else(invalid)?;
         match (operator, has_value) {
             ("-" | "?", true) => self.variable(name, output),

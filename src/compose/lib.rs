@@ -15,6 +15,7 @@ mod error;
 mod field;
 mod groups;
 mod host_keys;
+mod inputs;
 mod interpolate;
 mod keys;
 mod lan;
@@ -47,16 +48,17 @@ pub use address::Address;
 pub use discover::has_files;
 pub use error::Error;
 use error::Report;
+pub use inputs::Inputs;
 pub use limits::{Sysctl, Ulimit};
 pub use model::*;
-pub use source::Source;
+pub use source::{Source, Stored};
 
 /// Reads a project.
 ///
 /// # Errors
 /// With all that is refused, each with its file and line. A file that cannot be read or parsed ends the reading.
 pub fn load(source: &Source) -> Result<Project, Error> {
-    let report = Report::new(source.tolerates_absence);
+    let report = Report::new(source);
     let project = project::read(source, &report).map(|(project, _)| project);
     let notices = report.notices();
     let (project, warnings) = report.finish(project)?;
@@ -69,7 +71,7 @@ pub fn load(source: &Source) -> Result<Project, Error> {
 /// # Errors
 /// If the files cannot be read or parsed, or have no services.
 pub fn survey(source: &Source) -> Result<(Project, Vec<String>), Error> {
-    let report = Report::default();
+    let report = Report::new(source);
     match project::read(source, &report) {
         Ok((project, refusals)) => Ok((Project { warnings: report.without_notices(), ..project }, refusals)),
         fatal => report.finish(fatal).map(|(read, _)| read),

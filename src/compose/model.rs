@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::address::Address;
+use crate::inputs::Inputs;
 use crate::lan::Macvlan;
 use crate::limits::{Sysctl, Ulimit};
 use crate::needs::Needs;
@@ -42,6 +44,8 @@ pub struct Project {
     pub notices: BTreeMap<String, String>,
     /// What each enabled service asks of its host.
     pub needs: BTreeMap<String, Needs>,
+    /// What it was read from.
+    pub inputs: Arc<Inputs>,
 }
 
 /// The services of a project that Docker Compose runs. Its [`services`](Project::services) have only the others.
@@ -380,6 +384,11 @@ pub struct Volume {
 }
 
 impl Project {
+    /// Whether it was read from the cluster's copies. Its directories and build contexts are then not on this computer.
+    pub fn is_stored(&self) -> bool {
+        self.inputs.source.stored.is_some()
+    }
+
     /// Whether a service has networks, and all of them are internal.
     pub fn is_internal(&self, service: &Service) -> bool {
         let is_internal = |key| self.networks.get(key).is_some_and(|network| network.is_internal);

@@ -217,9 +217,9 @@ fn bind<'a>(field: Field<'a>, service: &str, written: &str, target: String, read
 }
 
 /// The copy in the image, unless it is a writable directory. As in Docker, a path that does not exist is a directory.
-fn copy(Bind { path, found, target, read_only, .. }: &Bind<'_>) -> Option<FileMount> {
+fn copy(Bind { field, path, found, target, read_only, .. }: &Bind<'_>) -> Option<FileMount> {
     (*found == Found::File || *read_only).then(|| FileMount {
-        source: FileSource::Path(path.clone()),
+        source: FileSource::Path(field.report.locate(path)),
         target: target.clone(),
         uid: None,
         gid: None,
@@ -229,11 +229,11 @@ fn copy(Bind { path, found, target, read_only, .. }: &Bind<'_>) -> Option<FileMo
     })
 }
 
-/// The path of a file or directory that can be copied.
+/// Where this computer has a file or directory that can be copied.
 pub(crate) fn existing(field: &Field<'_>) -> Option<PathBuf> {
     let path = field.host_path()?;
     match inspect(field, &path)? {
-        Found::File | Found::Directory => Some(path),
+        Found::File | Found::Directory => Some(field.report.locate(&path)),
         Found::Nothing => field.absent(format!("{} does not exist", path.display())),
     }
 }
@@ -241,7 +241,7 @@ pub(crate) fn existing(field: &Field<'_>) -> Option<PathBuf> {
 /// The directory of `from`. Only a new volume needs it, so it may be missing or unreadable.
 pub(crate) fn seed(field: &Field<'_>) -> Option<PathBuf> {
     let path = field.host_path()?;
-    match fs::metadata(&path) {
+    match fs::metadata(field.report.locate(&path)) {
         Ok(_) if inspect(field, &path)? == Found::File => {
             field.invalid(format!("{} is not a directory", path.display()))
         }
@@ -261,7 +261,7 @@ fn inspect(field: &Field<'_>, path: &Path) -> Option<Found> {
     if is_kernel || path.parent().is_none() {
         return field.invalid(format!("{shown} shows the host's kernel and devices, but a VM has its own; remove it"));
     }
-    match fs::metadata(path).map(|metadata| metadata.file_type()) {
+    match fs::metadata(field.report.locate(path)).map(|metadata| metadata.file_type()) {
         Ok(kind) if kind.is_file() => Some(Found::File),
         Ok(kind) if kind.is_dir() => Some(Found::Directory),
         Ok(kind) if kind.is_socket() => socket(),

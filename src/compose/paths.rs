@@ -51,7 +51,8 @@ pub(crate) fn read_variables(path: &Path, report: &Report) -> Result<String, Str
 fn read_as(path: &Path, report: &Report, decode: fn(Vec<u8>) -> Option<String>) -> Result<String, String> {
     let read = || -> Result<String, Box<dyn std::error::Error>> {
         // Opening a pipe could wait for ever. `--env-file /dev/null` is the usual way to skip `.env`.
-        let metadata = fs::metadata(path)?;
+        let located = report.locate(path);
+        let metadata = fs::metadata(&located)?;
         if !metadata.is_file() && path != Path::new("/dev/null") {
             return Err("it is not a regular file".into());
         } else if metadata.len() > MAX_FILE_BYTES {
@@ -60,7 +61,8 @@ fn read_as(path: &Path, report: &Report, decode: fn(Vec<u8>) -> Option<String>) 
         // An empty file costs something too, which bounds how many are opened.
         report.spend(metadata.len() as usize + 4096)?;
         let mut bytes = Vec::new();
-        File::open(path)?.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
+        File::open(located)?.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
+        report.inputs.borrow_mut().texts.extend(metadata.is_file().then(|| (path.into(), bytes.clone())));
         let text = Some(bytes).filter(|bytes| !bytes.contains(&0)).and_then(decode).ok_or("it is not UTF-8 text")?;
         Ok(text.strip_prefix('\u{feff}').unwrap_or(&text).to_owned())
     };

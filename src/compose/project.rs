@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
 
 use crate::assemble::{Assembler, Files};
 use crate::discover::{self, Found};
@@ -62,13 +63,15 @@ pub(crate) fn read(source: &Source, report: &Report) -> Result<(Project, Vec<Str
     read_services(&mut project, &root, (&protected, &enabled), &disabled)?;
     if protected.len() < enabled.len() {
         // Docker Compose judges the keys of its services.
-        let unheard = Report::new(true);
+        let unheard = report.unheard();
         let all =
             enabled.iter().map(|(name, field)| (*name, Field::new(field.node, String::new(), &unheard))).collect();
         read_services(&mut whole, &Field::new(&tree, String::new(), &unheard), (&all, &all), &disabled)?;
         engines::add(&mut project, whole, &root, (&protected, &in_docker));
     }
     let refusals = blame::assign(&mut project, &protected, report);
+    project.inputs = Arc::new(report.inputs.take());
+    project.in_docker.whole.iter_mut().for_each(|whole| whole.inputs = project.inputs.clone());
     Ok((project, refusals))
 }
 

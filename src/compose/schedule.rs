@@ -194,7 +194,11 @@ pub(crate) fn read(root: &Field<'_>) -> Option<ScheduleSettings> {
         check_repository(location).map_or_else(|why| to.invalid(why), |()| Some(location.to_owned()))
     });
     let env_file = field.get("env_file").and_then(|file| match field.get("to") {
-        Some(_) => file.host_path(),
+        Some(_) => file.host_path().map(|path| {
+            // That makes it one of the project's inputs. Whoever needs the credentials reports what is wrong with it.
+            let _ = crate::paths::read_variables(&path, file.report);
+            file.report.locate(&path)
+        }),
         None => file.invalid("it needs `to`"),
     });
     Some(ScheduleSettings { timing, timezone: field.string("timezone"), keep, to, env_file })

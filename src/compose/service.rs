@@ -151,7 +151,9 @@ fn environment(service: &Field<'_>) -> Variables {
 fn env_file(entry: &Field<'_>, own: &Variables, variables: &mut Variables) -> Option<()> {
     let path = if entry.is_map() { entry.require("path")?.host_path()? } else { entry.host_path()? };
     let format = entry.get("format").and_then(|format| format.choice(&[("raw", Format::Raw)]));
-    if entry.get("required").and_then(|required| required.boolean()) == Some(false) && !path.exists() {
+    if entry.get("required").and_then(|required| required.boolean()) == Some(false)
+        && !entry.report.locate(&path).exists()
+    {
         return None;
     }
     let text = paths::read_variables(&path, entry.report).map_or_else(|message| entry.absent(message), Some)?;

@@ -64,6 +64,19 @@ pub(super) fn of_vm(
     program.containers.iter().map(|it| (format!("{project}-{}", it.name), of_container(&it.name))).collect()
 }
 
+/// The services in Docker that are known not to be within reach. Nothing is claimed of the others.
+pub(super) fn in_docker(findings: &[Finding]) -> Vec<(String, Availability)> {
+    let mut all = Vec::new();
+    for finding in findings {
+        if let Problem::MissingInDocker { project, services, host } = &finding.problem {
+            // A container outlives its host's agent.
+            let availability = if host.is_some() { Availability::Unknown } else { Availability::Down };
+            all.extend(services.iter().map(|service| (format!("{project}-{service}"), availability)));
+        }
+    }
+    all
+}
+
 fn of_check(check: Option<Health>) -> Availability {
     match check {
         None | Some(Health::Healthy) => Availability::Up,

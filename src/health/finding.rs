@@ -161,6 +161,9 @@ pub enum Problem {
     LinkImpaired { what: String },
     /// Docker runs a service that a VM runs.
     RunsInDockerToo { container: String },
+    /// Services of a project were left to Docker on a `host` that does not answer, or was removed. Without one, the project
+    /// was restored, and they were not.
+    MissingInDocker { project: String, services: Vec<String>, host: Option<String> },
     /// A disk of the machine has free space, but no inodes.
     NoInodes { path: String },
     /// The machine is much slower than the others. With a `peer`, only its link to that machine is.
@@ -183,7 +186,7 @@ impl Finding {
             TrialFailed(ref failure) if failure.falls_back => Severity::Notice,
             TrialFailed(_) => Severity::Risk,
             LinkDown { ref unreachable, .. } if unreachable.is_empty() => Severity::Risk,
-            LinkDown { .. } | LinkImpaired { .. } | RunsInDockerToo { .. } => Severity::Outage,
+            LinkDown { .. } | LinkImpaired { .. } | RunsInDockerToo { .. } | MissingInDocker { .. } => Severity::Outage,
             NoRecords { .. }
             | NoCopy { .. }
             | ChainWaits { .. }
@@ -450,6 +453,14 @@ impl fmt::Display for Problem {
             LinkImpaired { what } => write!(f, "in Docker's networks, {what}"),
             RunsInDockerToo { container } => {
                 write!(f, "Docker runs a second copy of a protected service, with other data: docker stop {container}")
+            }
+            MissingInDocker { project, services, host } => {
+                match host {
+                    Some(host) => write!(f, "{host} is out of reach, with what Docker runs there of the project {project}"),
+                    None => write!(f, "the project {project} was restored without what Docker ran"),
+                }?;
+                let services = services.join(", ");
+                write!(f, ": {services}. To create that anew, run `up` in a folder from: lockstep compose -p {project} checkout DIR")
             }
             LogCatchesUp { node, machine } => {
                 let place = machine.clone().unwrap_or_else(|| format!("storage node {node}"));

@@ -39,7 +39,8 @@ type Vms = std::collections::BTreeMap<String, VmHealth>;
 impl Headline {
     /// `findings` has the most severe first.
     pub(super) fn of(seen: &Observation, vms: &Vms, findings: &[Finding]) -> Self {
-        let services = Vec::from_iter(vms.iter().flat_map(|vm| availability::of_vm(seen, findings, vm)));
+        let mut services = Vec::from_iter(vms.iter().flat_map(|vm| availability::of_vm(seen, findings, vm)));
+        services.extend(availability::in_docker(findings));
         let has = |wanted| services.iter().any(|(_, availability)| *availability == wanted);
         // Then no fault of a host explains the first line.
         let blames_application = has(Availability::Failing) && !has(Availability::Down) && !has(Availability::Unknown);

@@ -18,6 +18,7 @@
 //! | `safe_mode` | why a VM runs in safe mode, and the remedy |
 //! | `scheduled` | finds scheduled snapshots that have failed or are overdue |
 //! | `receivers` | finds out whether notifications and pings arrive |
+//! | `in_docker` | finds the services in Docker whose host is gone |
 //! | `links` | finds the links to Docker's networks that do not work |
 //! | `survival` | whether the loss of some machines would be survived |
 //! | `machines` | which process is on which machine, and what is wrong with each machine |
@@ -45,6 +46,7 @@ pub mod brief;
 mod check;
 mod finding;
 pub mod headline;
+mod in_docker;
 pub mod json;
 pub mod kernels;
 mod links;

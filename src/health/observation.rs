@@ -87,7 +87,7 @@ pub struct Observation {
     pub(super) schedules: Vec<Finding>,
     /// What is wrong with notifications.
     pub(super) notifications: Vec<Finding>,
-    /// What is wrong with the links to Docker's networks.
+    /// What is wrong with the links to Docker's networks, and with the services that were left to Docker.
     pub(super) links: Vec<Finding>,
     /// The name of this computer, and why it cannot take part.
     pub(super) obstacle: Option<(String, String)>,
@@ -183,10 +183,12 @@ impl Observation {
             (error, _) => (replicas, error),
         };
         let (replicas, error) = match error {
-            None => match super::links::ask(sessions, &view).await {
-                Ok(links) => (Observation { links, ..replicas }, None),
-                Err(error) => (replicas, Some(format!("{error:#}"))),
-            },
+            None => {
+                match tokio::try_join!(super::links::ask(sessions, &view), super::in_docker::ask(sessions, &view)) {
+                    Ok((links, missing)) => (Observation { links: [links, missing].concat(), ..replicas }, None),
+                    Err(error) => (replicas, Some(format!("{error:#}"))),
+                }
+            }
             error => (replicas, error),
         };
         let daemons = daemons.unwrap_or_default();

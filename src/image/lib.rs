@@ -28,6 +28,7 @@ pub mod roots;
 pub mod scratch;
 pub mod store;
 pub mod tree;
+pub mod unpack;
 
 use std::path::Path;
 

@@ -12,6 +12,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
@@ -107,6 +108,12 @@ impl Store {
     fn named(&self, name: &Reference) -> io::Result<Vec<Pulled>> {
         let is_meant = |image: &Pulled| image.name == name.to_string() || image.pinned().as_ref() == Some(name);
         Ok(self.list()?.into_iter().filter(is_meant).collect())
+    }
+
+    /// The record of a name, and when that was last pulled, built or given. The image's file is not checked.
+    pub fn added(&self, name: &Reference) -> io::Result<Option<(Pulled, SystemTime)>> {
+        let with_time = |image: Pulled| Some((fs::metadata(self.record(&image.name)).ok()?.modified().ok()?, image));
+        Ok(self.named(name)?.into_iter().find_map(with_time).map(|(time, image)| (image, time)))
     }
 
     /// The image with this name, if its root image is there and intact. It is not pruned while this process runs.

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use anyhow::{bail, ensure};
+use anyhow::{Context, bail, ensure};
 use lockstep_backup::export::{self, Manifest};
+use lockstep_backup::files::{self, StoredFiles};
 use lockstep_cluster::local_system::interruptible::until_signal;
 use lockstep_compose::Project;
 use lockstep_hypervisor::output::print;
@@ -58,12 +59,18 @@ impl Stack<'_> {
         let inventory = Inventory::take(self).await?;
         self.left_out_by("the backup").inspect(|text| note!("{text}"));
         let volumes = self.volumes_to_save(&inventory).await?;
-        export::save(&self.managed.writer.sessions, self.project, volumes, to).await
+        let files = StoredFiles::read(&self.managed, &self.project.name).await?;
+        if files.is_none() {
+            note!("the backup lacks the project's files, which the cluster has only after the next `up`");
+        }
+        let add_files = |directory: &Path| files.map(|files| files.save(directory)).transpose();
+        export::save(&self.managed.writer.sessions, self.project, volumes, to, add_files).await
     }
 
     /// Creates the project's volumes from a backup: all, or none. If it `replaces` volumes, those get other names.
     pub async fn restore(&self, from: &Path, replaces: bool) -> anyhow::Result<()> {
         let manifest = Manifest::read(from)?;
+        let saved_files = StoredFiles::in_backup(from, &self.project.name)?;
         let names = Vec::from_iter(manifest.volumes.iter().map(|saved| manifest.name_in(self.project, saved)));
         let fits = names.iter().any(|name| is_of(self.project, name))
             && manifest.services.iter().any(|service| self.project.services.contains_key(service));
@@ -108,6 +115,12 @@ impl Stack<'_> {
             return Err(error.context("no volume was changed"));
         }
         inventory.replace(staged.iter().cloned().map(Some).zip(names.clone()).collect()).await?;
+        if let Some(saved) = saved_files {
+            saved.restore(&self.managed).await.context("the volumes are restored, but not the project's files")?;
+            if !self.project.is_stored() {
+                files::keep_current(&self.managed, self.project).await?;
+            }
+        }
         for directory in self.directories().filter(|directory| names.iter().any(|name| name == directory.volume)) {
             inventory.claim(directory.volume, directory.path).await?;
         }

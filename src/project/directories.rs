@@ -237,6 +237,10 @@ impl<'a> Provision<'a> {
             let source = decisions.source_of(volume);
             // Two keys may name one volume.
             if copies.iter().all(|other| other.volume != *volume) && directory.needs_copy(&inventory, source).await {
+                ensure!(
+                    !stack.project.is_stored(),
+                    "the volume `{volume}` does not exist, and only the project's folder has {shown} to fill it"
+                );
                 let is_missing = *is_seed && matches!(directory.path.try_exists(), Ok(false));
                 ensure!(!is_missing, "{shown} does not exist, and `from` needs it to fill the new volume `{volume}`");
                 let own = directory.contents().await.with_context(|| format!("cannot copy {shown} into a volume"))?;
@@ -265,7 +269,8 @@ impl<'a> Provision<'a> {
         }
         self.decisions.carry_out(stack, &Inventory::take(stack).await?).await?;
         let inventory = Inventory::take(stack).await?;
-        for directory in self.directories.iter().filter(|it| !it.is_seed && inventory.has(it.volume)) {
+        let is_here = |it: &&Directory| !it.is_seed && inventory.has(it.volume) && !inventory.is_elsewhere(it);
+        for directory in self.directories.iter().filter(is_here) {
             inventory.claim(directory.volume, directory.path).await?;
         }
         Ok(())

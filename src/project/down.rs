@@ -225,6 +225,7 @@ impl Stack<'_> {
         if options.deletes_volumes && self.vms(&[])?.is_empty() {
             lockstep_backup::schedules::remove(&self.managed.writer.sessions, &self.owner()).await?;
             self.forget_move().await?;
+            lockstep_backup::files::forget(&self.managed.writer.sessions, &project.name).await?;
         }
         if let Some(files) = settings::files_of(project).ok().filter(|files| files.exists())
             && self.vms(&[])?.is_empty()

@@ -70,6 +70,9 @@ impl Stack<'_> {
     /// What the services do not see of a directory that has its volume.
     async fn edits(&self, inventory: &Inventory<'_>, directory: &Directory<'_>) -> anyhow::Result<Option<String>> {
         let Directory { shown, volume, .. } = directory;
+        if inventory.is_elsewhere(directory) {
+            return Ok(None);
+        }
         let first = origin::first_copy(&inventory.known, volume).await?;
         if first.fingerprint == directory.contents().await?.fingerprint {
             return Ok(None);

@@ -3,7 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, bail};
+use lockstep_backup::files::Update;
 use lockstep_cluster::local_system::invocation::COMPOSE;
+use lockstep_compose::{Project, Service};
 use lockstep_image::reference::Reference;
 use lockstep_image::roots::RootId;
 use lockstep_image::store::Pulled;
@@ -11,6 +13,7 @@ use lockstep_image::tree::{ROOT, Tree};
 use lockstep_operations::protect;
 use lockstep_operations::protect::{Change, Mode, Request};
 use lockstep_operations::roots::{first_difference, root_here};
+use lockstep_service::settings::source_of;
 use lockstep_spec::root_files::{ProgramRoot, add_host_files, private_image};
 use lockstep_spec::{Image, VmSpec};
 
@@ -41,6 +44,16 @@ pub(super) fn leave_out_seeds(root: &mut ProgramRoot) {
     root.mounts.host.retain(|files| !all.is_seed(files));
 }
 
+/// Lets a root's mounts name the service's files as they are now. The project may be in another folder by now.
+pub(super) fn take_sources(project: &Project, service: &Service, root: &mut ProgramRoot) -> anyhow::Result<()> {
+    for mount in &mut root.mounts.host {
+        if let Some(file) = service.files.iter().find(|file| file.target == mount.target) {
+            mount.source = source_of(project, service, file)?;
+        }
+    }
+    Ok(())
+}
+
 impl Stack<'_> {
     /// The VM's next root image, the same with today's files for these services, and a path at which they differ.
     async fn changed_files(&self, vm: &str, services: &[String]) -> anyhow::Result<Option<(Image, Tree, PathBuf)>> {
@@ -48,6 +61,10 @@ impl Stack<'_> {
         let guest = spec.guest.as_ref().context("it has no guest")?;
         let mut parts = ProgramRoot::all(&spec)?;
         parts.iter_mut().for_each(leave_out_seeds);
+        for part in &mut parts {
+            let service = part.service.as_ref().and_then(|name| self.project.services.get(name));
+            service.map_or(Ok(()), |service| take_sources(self.project, service, part))?;
+        }
         parts
             .retain(|it| it.service.as_ref().is_some_and(|name| services.contains(name)) && !it.mounts.host.is_empty());
         let Some(image) = guest.image.clone().filter(|_| !parts.is_empty()) else { return Ok(None) };
@@ -68,9 +85,24 @@ impl Stack<'_> {
         Ok(changed.map(|path| (image, whole, path)))
     }
 
+    /// Gives the cluster's files the mounts of these services, or a later `up` without the folder would undo them.
+    async fn store_mounts(&self, services: &[String]) -> anyhow::Result<()> {
+        // The VMs of one command replace the files one after the other.
+        let _turn = self.turn("").await;
+        let files = services.iter().filter_map(|name| self.project.services.get(name)).flat_map(|it| &it.files);
+        match Update::of_mounts(&self.managed, self.project, &Vec::from_iter(files)).await? {
+            Some(update) => update.store(&self.managed).await,
+            None => Ok(()),
+        }
+    }
+
     /// Lets the next boot of a VM have the files of these services as they are now. Returns whether any have changed. A
     /// pod in which other services run keeps its files.
     pub(super) async fn renew_files(&self, vm: &str, services: &[String]) -> anyhow::Result<bool> {
+        // Without its folder, whatever this computer has at those paths is not the project's.
+        if self.project.is_stored() || self.project.services.is_empty() {
+            return Ok(false);
+        }
         let (image, files, path) = match self.changed_files(vm, services).await {
             Ok(Some(changed)) => changed,
             Ok(None) => return Ok(false),
@@ -85,6 +117,10 @@ impl Stack<'_> {
                 "warning: {path} has changed, but `{vm}` keeps its old copy while `{other}` runs there. To boot them all \
                  with the new one: {COMPOSE} up -d"
             );
+            return Ok(false);
+        }
+        if let Err(error) = Box::pin(self.store_mounts(services)).await {
+            note!("warning: `{vm}` keeps its copy of {path}: {error:#}");
             return Ok(false);
         }
         let file = private_image(&files)?;

@@ -69,8 +69,18 @@ impl<'a> Inventory<'a> {
 
     /// Records that this volume keeps the project's directory at `path`.
     pub async fn claim(&self, volume: &str, path: &Path) -> anyhow::Result<()> {
+        if self.stack.project.is_stored() {
+            return Ok(());
+        }
         let here = Location::of(self.stack.project, path);
         self.change(volume, |identity| identity.update(self.stack.project, &here)).await
+    }
+
+    /// Whether a directory's volume was filled in another folder, and this computer has nothing in its place.
+    pub fn is_elsewhere(&self, directory: &Directory<'_>) -> bool {
+        let (project, Directory { path, volume, .. }) = (self.stack.project, directory);
+        let is_unknown = |identity: &Identity| !identity.keeps(&Location::of(project, path));
+        project.is_stored() || !path.exists() && self.identity(volume).is_some_and(is_unknown)
     }
 
     /// The VM that has used a volume last.
@@ -96,6 +106,9 @@ impl<'a> Inventory<'a> {
     /// Why the volume with the name that a directory expects is not the project's. `None`: it is, or there is none.
     pub async fn foreign(&self, directory: &Directory<'_>) -> Option<Candidate> {
         let (project, volume) = (self.stack.project, directory.volume);
+        if project.is_stored() {
+            return None;
+        }
         let here = Location::of(project, directory.path);
         let reason = match self.identity(volume) {
             Some(identity) => {

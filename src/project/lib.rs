@@ -11,6 +11,7 @@
 //! | `data_choice` | lets the user choose among those |
 //! | `edits` | warns of files that have changed on the host since |
 //! | `conflicts` | finds those that the services have changed too |
+//! | [`files`] | reads a project from the cluster's files |
 //! | `backup` | saves and restores all volumes |
 //! | `safeguard` | takes the snapshot before an update |
 //! | `rollback` | brings the project back to a snapshot |
@@ -48,6 +49,7 @@ mod edits;
 pub mod engines;
 mod exits;
 mod external;
+pub mod files;
 mod first_up;
 mod growth;
 mod host_files;

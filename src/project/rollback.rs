@@ -1,14 +1,19 @@
-//! Brings a project back to a snapshot. Its files only say which volumes are its own.
+//! Brings a project back to a snapshot. Its present files only say which volumes are its own.
 
 use std::time::Duration;
 
-use anyhow::{bail, ensure};
+use anyhow::{Context, bail, ensure};
+use lockstep_backup::files;
 use lockstep_backup::rollback::Rollback;
+use lockstep_backup::snapshots::Settings;
+use lockstep_cluster::local_system::interruptible::until_signal;
+use lockstep_cluster::local_system::invocation::COMPOSE;
 use lockstep_cluster::records::listings::Listing;
+use lockstep_compose::Condition;
 use lockstep_service::settings::dependencies;
 
-use super::Stack;
 use super::backup::is_of;
+use super::{Stack, together};
 
 impl Stack<'_> {
     /// A volume that the files no longer have may have been external, unless it is named after the project.
@@ -56,8 +61,40 @@ impl Stack<'_> {
         if is_dry_run {
             return Ok(());
         }
-        Box::pin(rollback.run(grace, true)).await?;
-        note!("the project's files are unchanged, and the next `up` applies them again");
-        Ok(())
+        let was_current = files::is_current(&self.managed, self.project).await?;
+        let result = Box::pin(rollback.run(grace, true)).await;
+        if was_current {
+            files::keep_current(&self.managed, self.project).await?;
+        }
+        result?;
+        match (rollback.settings.files, self.project.is_stored()) {
+            (None, _) => note!("the snapshot lacks the project's files, so the next `up` applies the newer ones again"),
+            (Some(_), true) => {}
+            (Some(_), false) => note!(
+                "the cluster has the snapshot's files again ({COMPOSE} checkout NEW-FOLDER). This folder is unchanged, \
+                 and `up` in it applies it again"
+            ),
+        }
+        let healthy = until_signal(self.await_saved(&rollback.settings)).await;
+        healthy.context("the data and the settings are back, but not all services work")
+    }
+
+    /// Waits until the services that ran at the snapshot's moment pass their health checks, and have their ports.
+    async fn await_saved(&self, settings: &Settings) -> anyhow::Result<()> {
+        self.managed.renewed().await?;
+        together(settings.vms.iter().filter(|(_, vm)| !vm.is_stopped).map(async |(name, vm)| {
+            let program = vm.spec.program();
+            let starts = |service: &String| {
+                let is_skipped = program.skipped_at_boot().any(|container| container.name == *service);
+                program.containers.is_empty() || program.started.contains(service) && !is_skipped
+            };
+            for Listing { service, has_health_check, .. } in vm.services().iter().filter(|it| starts(&it.service)) {
+                let condition = if *has_health_check { Condition::Healthy } else { Condition::Started };
+                self.await_condition(name, service, condition).await?;
+            }
+            self.check_ports_are_open(name).await
+        }))
+        .await?;
+        self.await_own_stand_ins().await
     }
 }

@@ -8,11 +8,10 @@ use lockstep_compose::Service;
 use lockstep_image::reference::Reference;
 use lockstep_image::store::Pulled;
 use lockstep_service::images::{Images, moved};
-use lockstep_service::settings::source_of;
 use lockstep_spec::VmSpec;
 use lockstep_spec::root_files::{ProgramRoot, add_host_files};
 
-use super::host_files::leave_out_seeds;
+use super::host_files::{leave_out_seeds, take_sources};
 use super::{Stack, pod};
 
 impl Stack<'_> {
@@ -117,12 +116,7 @@ impl Stack<'_> {
             Some(pulled) => lockstep_machine::image::open(&images.store().roots().path(pulled.root))?.1,
             None => old.clone(),
         };
-        for mount in &mut root.mounts.host {
-            // The project may be in another folder by now.
-            if let Some(file) = service.files.iter().find(|file| file.target == mount.target) {
-                mount.source = source_of(self.project, service, file)?;
-            }
-        }
+        take_sources(self.project, service, &mut root)?;
         add_host_files(&mut new, &root.mounts, &root.covered)?;
         Ok(cause::in_program([&root, &root], [old, new], candidate.is_none())?)
     }

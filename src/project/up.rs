@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_backup::files::{self, ServiceImage};
 use lockstep_backup::safeguard::Safeguard;
 use lockstep_backup::schedules;
 use lockstep_backup::schedules::Omitted;
@@ -66,6 +67,10 @@ pub struct Up {
     pub data_from: Vec<DataChoice>,
     /// Whether the schedule of snapshots stays as it is.
     pub keeps_schedule: bool,
+    /// Whether the cluster gets the project's files.
+    pub stores_files: bool,
+    /// Whether it does although the folder is behind those that it has.
+    pub replaces_files: bool,
     /// Whether new images boot without a snapshot of the project.
     pub skips_snapshot: bool,
     /// Whether the command prints the new ones among the project's `notices`. Otherwise the caller has printed them
@@ -222,6 +227,7 @@ impl<'a> Plan<'a> {
                 self.project.name
             );
         }
+        let files = Box::pin(self.prepare_files(&stack.managed)).await?;
         stack.check_have_arrived(self.services.iter().map(|settings| &settings.service.name)).await?;
         Box::pin(self.check_links(&stack)).await?;
         self.check(&stack).await?;
@@ -237,6 +243,9 @@ impl<'a> Plan<'a> {
         stack.left_out_by("the scheduled backup").filter(|_| schedule.is_some()).inspect(|text| notices.print(text));
         notices.print_lack_of_restart(&stack, &services)?;
         let old_vms = self.old_vms(&stack)?;
+        if let Some(files) = files {
+            Box::pin(files.store(&stack.managed)).await?;
+        }
         Box::pin(stack.remove_orphan_containers(self.options.removes_orphans, self.options.grace)).await?;
         Box::pin(self.prepare_docker(&stack)).await?;
         stack.safeguard = self.safeguard(&stack).await;
@@ -280,6 +289,16 @@ impl<'a> Plan<'a> {
         Ok(stack)
     }
 
+    /// Reads what the cluster is to get of the project's files. Fails if the folder is behind those that it has.
+    async fn prepare_files(&self, managed: &Managed) -> anyhow::Result<Option<files::Update>> {
+        if !self.options.stores_files {
+            return Ok(None);
+        }
+        let images = self.services.iter().map(|it| (it.service, it.image()));
+        let images = Vec::from_iter(images.map(|(service, (image, file))| ServiceImage { service, image, file }));
+        files::Update::prepare(managed, self.project, &images, self.options.replaces_files).await.map(Some)
+    }
+
     fn print_notices(&self, notices: &mut Notices) {
         self.services.iter().chain(&self.pods).flat_map(|it| &it.notices).for_each(|text| notices.print(text));
     }
@@ -294,6 +313,7 @@ impl<'a> Plan<'a> {
     async fn safeguard(&self, stack: &Stack<'_>) -> Option<Safeguard> {
         let mut safeguard = stack.begin_safeguard(!self.options.skips_snapshot).await?;
         safeguard.changes_several = self.vms().count() > 1 && !self.options.skips_start;
+        safeguard.applies_files = !self.options.keeps_schedule;
         safeguard.postponed.clone_from(&self.postponed);
         // Other commands leave an update pending under the names of its VMs.
         let starts = self.wanted.iter().cloned().chain(self.vms().map(|settings| settings.vm.clone()));

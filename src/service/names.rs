@@ -40,6 +40,7 @@ pub fn vm_name(project: &Project, service: &Service) -> String {
 
 /// A path of the host, as the user would write it.
 pub fn shown(project: &Project, path: &Path) -> String {
+    let path = project.inputs.original(path);
     path.strip_prefix(&project.directory)
         .map_or_else(|_| path.into(), |it| Path::new(".").join(it))
         .display()

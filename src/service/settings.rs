@@ -17,7 +17,7 @@ use std::time::Duration;
 use anyhow::{anyhow, bail, ensure};
 use lockstep_cluster::records::listings::{Listing, proxy_variables, withheld_variables};
 use lockstep_compose::{
-    Condition, FileMount, FileSource, Healthcheck, Port, Project, Restart, Service, Test, VolumeMount,
+    Condition, FileMount, FileSource, Healthcheck, Port, Project, Restart, Service, Stored, Test, VolumeMount,
 };
 use lockstep_hypervisor::files;
 use lockstep_hypervisor::net::user::membership::{Membership, Networks, check_alias, check_network};
@@ -99,6 +99,10 @@ pub fn source_of(project: &Project, service: &Service, file: &FileMount) -> anyh
         new.write_all(text.as_bytes())?;
         new.as_file().set_permissions(Permissions::from_mode(0o444))?;
         new.persist(&path)?;
+    }
+    // The guest sees another owner, but the image has this one, and a new image would boot the service.
+    if let Some(Stored { owner: (user, group), .. }) = project.inputs.source.stored {
+        let _ = std::os::unix::fs::chown(&path, Some(user), Some(group));
     }
     Ok(path)
 }
@@ -369,6 +373,11 @@ impl<'a> Settings<'a> {
             notices,
             restart: service.restart,
         })
+    }
+
+    /// The service's container image, and its file.
+    pub fn image(&self) -> (&Pulled, &Path) {
+        (&self.image.0, &self.image.1)
     }
 
     /// The program and the arguments of a service with the same image.

@@ -3,13 +3,15 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use lockstep_image::tree::Tree;
 use lockstep_image::{bind, cache, container};
 use lockstep_machine::machine::snapshot::RootImageId;
 
-use super::mounts::{HostFiles, Mounts};
+use super::mounts::{HostFiles, Mount, Mounts, WrittenMount};
+use super::program::Program;
 use super::{Guest, VmSpec};
 
 /// Where the root image has the host's files that a volume or a tmpfs would hide. The guest's kernel mounts them from
@@ -62,6 +64,30 @@ impl ProgramRoot {
     /// Where it has these files of the host.
     pub fn place_of(&self, files: &HostFiles) -> PathBuf {
         stashed(files, &self.mounts, &self.covered).unwrap_or_else(|| files.target.clone()).into()
+    }
+}
+
+fn take_sources(own: &mut Program, earlier: &Program) {
+    let target = |written: &WrittenMount| match written.mount() {
+        Mount::Host(files) => Some(files.target.clone()),
+        Mount::Disk(_) | Mount::Named(_) => None,
+    };
+    for written in own.volumes.iter_mut().filter(|written| target(written).is_some()) {
+        if let Some(same) = earlier.volumes.iter().find(|other| target(other) == target(written)) {
+            written.clone_from(same);
+        }
+    }
+    for container in &mut own.containers {
+        let same = earlier.containers.iter().find(|other| other.name == container.name);
+        same.into_iter().for_each(|same| take_sources(&mut container.program, &same.program));
+    }
+}
+
+/// Lets the mounts of a service name the host's paths that they named `earlier`. With the same files in its image, it
+/// then does not boot because its project is in another folder.
+pub fn keep_sources(spec: &mut VmSpec, earlier: &VmSpec) {
+    if let Some(guest) = spec.guest.as_mut().filter(|guest| guest.program().service.is_some()) {
+        take_sources(&mut Arc::make_mut(&mut guest.options).program, earlier.program());
     }
 }
 

@@ -1,7 +1,7 @@
 //! Saves the volumes of a project in a directory, and reads them from there.
 //!
-//! The directory has a raw image for each volume, and a manifest with their checksums. It gets its name when it is
-//! complete.
+//! The directory has a raw image for each volume, the project's files, and a manifest with their checksums. It gets its
+//! name when it is complete.
 
 mod partial;
 
@@ -15,6 +15,7 @@ use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_cluster::local_system::interruptible::until_signal;
 use lockstep_compose::Project;
 use lockstep_hypervisor::output::print;
+use lockstep_image::roots::RootId;
 use lockstep_operations::volumes::{least_used, unreachable, wait_for_chain};
 use lockstep_store::catalogue::Known;
 use lockstep_store::chain::snapshots::is_name;
@@ -40,6 +41,9 @@ pub struct Manifest {
     pub volumes: BTreeSet<String>,
     /// By volume. Release 0.6 has written none.
     pub checksums: Option<BTreeMap<String, String>>,
+    /// The image with the project's files. `None`: the cluster had none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub files: Option<RootId>,
 }
 
 impl Manifest {
@@ -88,12 +92,14 @@ fn image_path(directory: &Path, volume: &str) -> PathBuf {
     directory.join(format!("{volume}.img"))
 }
 
-/// Saves these `volumes` of a project, as of one moment, in the new directory `to`.
+/// Saves these `volumes` of a project, as of one moment, in the new directory `to`. `add_files` adds the project's
+/// files to a directory, and returns their image.
 pub async fn save(
     sessions: &Arc<Sessions>,
     project: &Project,
     volumes: BTreeSet<String>,
     to: &Path,
+    add_files: impl FnOnce(&Path) -> anyhow::Result<Option<RootId>>,
 ) -> anyhow::Result<()> {
     let cannot = || format!("cannot create {}", to.display());
     let to = PathBuf::from_iter(std::path::absolute(to)?.components());
@@ -104,6 +110,7 @@ pub async fn save(
         snapshots.delete(snapshot).await.unwrap_or_else(|left| note!("warning: {left:#}"));
     }
     let mut partial = Partial::create(parent).with_context(cannot)?;
+    let files = add_files(partial.path())?;
     let owner = Owner::Project(project.name.clone());
     let snapshot = until_signal(snapshots.take_with(&owner, Kind::Backup, &Settings::default(), &volumes)).await?;
     snapshot.warning().iter().for_each(|warning| note!("warning: {warning}"));
@@ -123,7 +130,7 @@ pub async fn save(
     snapshots.delete(&snapshot).await.unwrap_or_else(|left| note!("warning: {left:#}"));
     let checksums = Some(saved?);
     let services = project.services.keys().cloned().collect();
-    let manifest = Manifest { format: FORMAT, project: project.name.clone(), services, volumes, checksums };
+    let manifest = Manifest { format: FORMAT, project: project.name.clone(), services, volumes, checksums, files };
     write_durably(&partial.path().join(MANIFEST), &serde_json::to_vec_pretty(&manifest)?, 0o600)?;
     let complete = partial.keep()?;
     fs::rename(&complete, &to).with_context(|| format!("{}: the backup is in {}", cannot(), complete.display()))?;

@@ -1,5 +1,6 @@
 //! Brings a project or a VM back from a repository. Nothing changes before the cluster has all volumes and images.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -7,7 +8,9 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
+use lockstep_cluster::files::images;
 use lockstep_cluster::local_system::interruptible::{on_a_thread, until_signal};
+use lockstep_cluster::records::table::{docker_hosts, in_docker};
 use lockstep_cluster::state::View;
 use lockstep_ext4 as ext4;
 use lockstep_hypervisor::output::print;
@@ -148,14 +151,11 @@ async fn stage(
         let download = download.clone();
         let file = on_a_thread(move || download.image(id)).await?;
         let has_it = |spec: &VmSpec| spec.guest.iter().flat_map(|guest| &guest.image).any(|image| image.id == id);
-        let vm = manifest.settings.vms.iter().find(|(_, vm)| has_it(&vm.spec)).map_or("", |(name, _)| name);
-        protect::send(
-            &*managed.view()?,
-            vm,
-            &lockstep_spec::Image { id, origin: None, is_file: false },
-            &path_of(&file),
-        )
-        .await?;
+        let (view, image) = (managed.view()?, lockstep_spec::Image { id, origin: None, is_file: false });
+        match manifest.settings.vms.iter().find(|(_, vm)| has_it(&vm.spec)) {
+            Some((vm, _)) => protect::send(&view, vm, &image, &path_of(&file)).await?,
+            None => images::send(&view, &path_of(&file), id, false, |_, _| ()).await?,
+        }
     }
     Ok(())
 }
@@ -192,7 +192,30 @@ async fn install(managed: &mut Managed, download: &Download, options: &Restore) 
         Err(error) => Err(error.context("nothing was restored")),
     };
     discard(managed, &known, &manifest).await.unwrap_or_else(|left| note!("warning: {left:#}"));
-    installed.map(|()| manifest)
+    installed?;
+    note_missing(managed, owner.name(), &manifest.settings.in_docker).await.map(|()| manifest)
+}
+
+/// Names the services that Docker ran at the time of the backup. Those that this cluster knows nothing of are recorded
+/// as missing, so that its status does not forget them.
+async fn note_missing(managed: &Managed, project: &str, saved: &BTreeMap<String, String>) -> anyhow::Result<()> {
+    if saved.is_empty() {
+        return Ok(());
+    }
+    let names = Vec::from_iter(saved.iter().map(|(service, engine)| format!("`{service}` (on {engine})"))).join(", ");
+    note!(
+        "warning: the backup lacks what Docker ran, with its data: {names}. To create that anew, write the project's \
+         files (lockstep compose -p {project} checkout NEW-FOLDER), and run `up` there"
+    );
+    let (sessions, mut missing) = (&managed.writer.sessions, saved.clone());
+    let known = in_docker(sessions).read().await?.remove(project).unwrap_or_default();
+    missing.retain(|service, _| !known.contains_key(service));
+    if missing.is_empty() {
+        return Ok(());
+    }
+    let nowhere = || missing.keys().map(|service| (service.clone(), None));
+    docker_hosts(sessions).change(|all| all.entry(project.into()).or_default().extend(nowhere())).await?;
+    in_docker(sessions).change(|all| all.entry(project.into()).or_default().extend(missing.clone())).await
 }
 
 impl Library {

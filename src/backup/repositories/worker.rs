@@ -236,6 +236,11 @@ impl Worker {
     /// All root images go into the backup: a registry may lose one, and never has the host's files in it.
     async fn add_images(&self, settings: &Settings, upload: &mut Upload) -> anyhow::Result<BTreeSet<RootId>> {
         let (ports, mut added) = (images::ports(&reader::read_any(&self.sessions).await?), BTreeSet::new());
+        for id in settings.files.iter().flat_map(|version| [version.files, version.images]) {
+            let file = images::fetch(&ports, id, &self.images, |_| ()).await;
+            upload.add_image(id, &file.context("cannot read the project's files")?)?;
+            added.insert(id);
+        }
         for guest in settings.vms.values().flat_map(|vm| &vm.spec.guest) {
             let Some(image) = guest.image.as_ref().filter(|image| !added.contains(&image.id)) else { continue };
             let (id, named) = (image.id, guest.root.as_ref().filter(|_| image.is_file).map(PathBuf::from));

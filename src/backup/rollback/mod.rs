@@ -74,8 +74,8 @@ fn alternatives(all: &[Snapshot], default: &Snapshot) -> Vec<String> {
     let offer = |what: &str, other: &Snapshot| {
         format!("to undo {what}, of {}: {}", moment(other), other.owner.rollback_command(Some(&other.name)))
     };
-    let earlier = earlier.map(|it| offer("the update before this change of mounted files too", it));
-    earlier.into_iter().chain(later.map(|it| offer("only the last change of mounted files", it))).collect()
+    let earlier = earlier.map(|it| offer("the update before this change of settings or mounted files too", it));
+    earlier.into_iter().chain(later.map(|it| offer("only the last change of settings or mounted files", it))).collect()
 }
 
 /// A line for each image of a VM.
@@ -192,7 +192,7 @@ impl Rollback {
 
     /// Carries it out. Programs have `grace` to end, or else their usual time. Unless it `waits`, the VMs are only
     /// ordered to boot.
-    pub async fn run(mut self, grace: Option<Duration>, waits: bool) -> anyhow::Result<()> {
+    pub async fn run(&mut self, grace: Option<Duration>, waits: bool) -> anyhow::Result<()> {
         // The copies take space, and the snapshot must not give way to them.
         self.snapshots.change(&self.snapshot.name, |it| it.pin = Some(Pin::of_this_process())).await?;
         let transfer = Transfer::begin(self.snapshots.known().clone()).await;

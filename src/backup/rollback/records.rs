@@ -16,8 +16,8 @@ use lockstep_store::catalogue::Known;
 use lockstep_store::users::{self, Use};
 
 use super::order;
-use crate::safeguard;
 use crate::snapshots::{Owner, Settings};
+use crate::{projects, safeguard};
 
 /// The view without the owner's VMs. Fails if another VM has one of the `volumes`, or a name of the `settings`.
 pub(super) fn others(
@@ -79,6 +79,9 @@ pub async fn install(
     let renames = staged.into_iter().map(|(copy, name)| (Some(copy), name)).collect();
     volumes::replace(&known, renames, present.vms.keys().chain(settings.vms.keys()).cloned().collect()).await?;
 
+    if let (Owner::Project(project), Some(files)) = (owner, settings.files) {
+        projects::put_back(&sessions, project, files).await?;
+    }
     for name in present.vms.keys().filter(|name| !settings.vms.contains_key(*name)) {
         safeguard::orders::remove(managed, name, Some(Duration::ZERO)).await?;
     }

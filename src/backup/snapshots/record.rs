@@ -122,7 +122,7 @@ impl fmt::Display for Kind {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Cause {
-    /// Only configuration files of the host.
+    /// Only a project's settings, or configuration files of the host.
     Configuration,
     /// Other files of the host, which may be programs.
     Code,

@@ -9,7 +9,7 @@ use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_arbiter::zookeeper::value::Value;
 use lockstep_cluster::records::listings;
 use lockstep_cluster::records::listings::{Listing, Row};
-use lockstep_cluster::records::table::{MAX_BYTES, directories, stop_timeouts};
+use lockstep_cluster::records::table::{MAX_BYTES, directories, in_docker, stop_timeouts};
 use lockstep_cluster::state::replica_status::REPLICA_TIMEOUT;
 use lockstep_cluster::state::{View, Vm, reader};
 use lockstep_image::roots::RootId;
@@ -20,6 +20,7 @@ use tokio::task::spawn_blocking;
 use zookeeper_client as zk;
 
 use super::record::{Owner, SavedVolume};
+use crate::projects::{self, Version};
 
 /// All that is needed to create the VMs of a project again, apart from images and volumes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -29,6 +30,12 @@ pub struct Settings {
     pub vms: BTreeMap<String, SavedVm>,
     /// Whose directory each volume keeps, by its name. Only Compose decodes that.
     pub directories: BTreeMap<String, serde_json::Value>,
+    /// The project's files. `None`: the cluster had none, or release 0.8 has taken the snapshot.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub files: Option<Version>,
+    /// The project's services that Docker ran, each with the name of its engine. The snapshot lacks their data.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub in_docker: BTreeMap<String, String>,
 }
 
 /// A VM in [`Settings`].
@@ -72,6 +79,10 @@ impl Settings {
     pub(crate) async fn capture(sessions: &Arc<Sessions>, view: &View, owner: &Owner) -> anyhow::Result<Self> {
         let (mut listings, timeouts) = (listings::table(sessions).read().await?, stop_timeouts(sessions).read().await?);
         let mut settings = Settings::default();
+        if let Owner::Project(name) = owner {
+            settings.files = projects::table(sessions).read().await?.get(name).map(projects::Row::version);
+            settings.in_docker = in_docker(sessions).read().await?.remove(name).unwrap_or_default();
+        }
         for (name, vm) in owner.vms(view)? {
             let Some(spec) = vm.spec.as_ref().map(|spec| &spec.is) else { continue };
             let guest = without_finished_jobs(vm, spec).await.or_else(|| spec.guest.clone());
@@ -93,7 +104,7 @@ impl Settings {
     ) -> anyhow::Result<Self> {
         let mut all = directories::<serde_json::Value>(sessions).read().await?;
         let own = volumes.iter().filter_map(|(name, volume)| Some((name.clone(), all.remove(&volume.number)?)));
-        Ok(Settings { vms: self.vms.clone(), directories: own.collect() })
+        Ok(Settings { directories: own.collect(), ..self.clone() })
     }
 
     /// The volumes of all its VMs.
@@ -101,9 +112,10 @@ impl Settings {
         self.vms.values().flat_map(|vm| vm.spec.volumes()).collect()
     }
 
-    /// The root images of all its VMs.
+    /// The root images of all its VMs, and the images with its files.
     pub fn images(&self) -> BTreeSet<RootId> {
-        self.vms.values().filter_map(|vm| Some(vm.spec.guest.as_ref()?.image.as_ref()?.id)).collect()
+        let of_vms = self.vms.values().filter_map(|vm| Some(vm.spec.guest.as_ref()?.image.as_ref()?.id));
+        of_vms.chain(self.files.iter().flat_map(|version| [version.files, version.images])).collect()
     }
 
     /// Reads the settings of the snapshot with this name.

@@ -1,5 +1,5 @@
-//! An agent's task: it deletes expired snapshots, and learns which images the others need. All agents do the same, since
-//! a deletion is idempotent.
+//! An agent's task: it deletes expired snapshots, and learns which images the others and the projects' files
+//! need. All agents do the same, since a deletion is idempotent.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::record::{Kind, Rows, State, now_ms, table};
 use super::{Snapshots, expiry};
+use crate::projects::{self, Row};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 /// How often the storage nodes are asked whether they are full. Not every node has an agent beside it.
@@ -40,9 +41,9 @@ impl Upkeep {
     /// A storage node at the IP `address` has its data in `directory`, or beside it.
     pub fn start(sessions: Arc<Sessions>, address: String, directory: PathBuf) -> Self {
         let ((sender, images), mut tasks) = (watch::channel(None), JoinSet::new());
-        let (version, rows, snapshots) = Default::default();
+        let ((version, rows, snapshots, of_projects), asked_at) = (Default::default(), Instant::now());
         let mut state =
-            Task { sessions, address, directory, images: sender, version, rows, snapshots, asked_at: Instant::now() };
+            Task { sessions, address, directory, images: sender, version, rows, of_projects, snapshots, asked_at };
         tasks.spawn(task::any(async move {
             loop {
                 if let Err(error) = state.step().await {
@@ -54,7 +55,7 @@ impl Upkeep {
         Upkeep { images, _task: tasks }
     }
 
-    /// The root images of all snapshots. `None`: they are not known yet.
+    /// The images of all snapshots, and those with the projects' files. `None`: they are not known yet.
     pub fn images(&self) -> Option<BTreeSet<RootId>> {
         self.images.borrow().clone()
     }
@@ -67,6 +68,8 @@ struct Task {
     images: watch::Sender<Option<BTreeSet<RootId>>>,
     version: Option<u64>,
     rows: Rows,
+    /// The version of the projects' record, and the images that it names.
+    of_projects: (Option<u64>, BTreeSet<RootId>),
     /// Open while there are any.
     snapshots: Option<Snapshots>,
     asked_at: Instant,
@@ -75,9 +78,18 @@ struct Task {
 impl Task {
     async fn step(&mut self) -> anyhow::Result<()> {
         if let Some((version, rows)) = table(&self.sessions).read_if_changed(self.version).await? {
-            self.images.send_replace(Some(rows.values().flat_map(|it| it.images.iter().copied()).collect()));
             (self.version, self.rows) = (Some(version), rows);
         }
+        // If it cannot be read, snapshots must still expire.
+        match projects::table(&self.sessions).read_if_changed(self.of_projects.0).await {
+            Ok(Some((version, rows))) => {
+                self.of_projects = (Some(version), rows.values().flat_map(Row::needed).collect())
+            }
+            Ok(None) => {}
+            Err(error) => tracing::info!("{error:#}"),
+        }
+        let needed = self.rows.values().flat_map(|it| &it.images).chain(&self.of_projects.1).copied();
+        self.images.send_replace(self.of_projects.0.map(|_| needed.collect()));
         let snapshots = match self.snapshots.take() {
             _ if self.rows.is_empty() => return Ok(()),
             Some(snapshots) => snapshots,

@@ -187,3 +187,15 @@ pub fn stop_timeouts(sessions: &Arc<Sessions>) -> Table<String, u64> {
 pub fn directories<V: Clone + PartialEq + Serialize + DeserializeOwned>(sessions: &Arc<Sessions>) -> Table<u64, V> {
     Table::open(sessions, "directories")
 }
+
+/// The services that `up` has left to Docker, by project, each with the name of its engine. So a change of their engine
+/// is known to be one, and a command without the files finds them.
+pub fn in_docker(sessions: &Arc<Sessions>) -> Table<String, BTreeMap<String, String>> {
+    Table::open(sessions, "in-docker")
+}
+
+/// The host of each service of [`in_docker`], unless its engine is outside the cluster. `None`: the project was restored
+/// without that service.
+pub fn docker_hosts(sessions: &Arc<Sessions>) -> Table<String, BTreeMap<String, Option<String>>> {
+    Table::open(sessions, "docker-hosts")
+}

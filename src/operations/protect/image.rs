@@ -9,7 +9,7 @@ use lockstep_hypervisor::output::progress_bar;
 use lockstep_image::rewritten;
 use lockstep_image::roots::RootId;
 use lockstep_spec::program::Program;
-use lockstep_spec::root_files::{stashed, warn_of_data_in_memory, with_host_files};
+use lockstep_spec::root_files::{keep_sources, stashed, warn_of_data_in_memory, with_host_files};
 use lockstep_spec::{Guest, Image, VmSpec};
 
 use super::{NamedRoot, Request, unchanged};
@@ -18,12 +18,15 @@ impl Request<'_> {
     /// Sets the image of `spec`. It stays that of the `earlier` one, unless the request names an image or files.
     pub(super) async fn choose_image(&self, view: &View, earlier: VmSpec, spec: &mut VmSpec) -> anyhow::Result<()> {
         if self.chosen.get().is_none()
-            && let Some(made) = self.make_image(view, earlier, spec).await?
+            && let Some(made) = self.make_image(view, earlier.clone(), spec).await?
         {
             _ = self.chosen.set(made);
         }
         if let (Some(guest @ Guest { root: Some(_), .. }), Some((image, _))) = (&mut spec.guest, self.chosen.get()) {
             guest.image = Some(image.clone());
+            if spec.has_same_image(&earlier) {
+                keep_sources(spec, &earlier);
+            }
         }
         Ok(())
     }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use lockstep_cluster::state::View;
 use lockstep_image::erofs::file_system;
 use lockstep_machine::machine::root_image;
+use lockstep_spec::root_files::keep_sources;
 use lockstep_spec::{Image, VmSpec};
 
 use crate::roots::{first_difference, root_here};
@@ -29,6 +30,7 @@ pub(super) async fn earlier_image(
     }
     let old = guest.image.clone().filter(|old| old.id != new.id && old.origin == new.origin)?;
     kept.guest.as_mut()?.image = Some(old.clone());
+    keep_sources(&mut kept, earlier);
     if earlier.until_boot_of(&kept).next_boot.is_some() {
         return None;
     }

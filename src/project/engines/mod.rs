@@ -18,23 +18,17 @@ mod logs;
 pub(super) mod selection;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use lockstep_arbiter::zookeeper::Sessions;
-use lockstep_cluster::records::table::Table;
+use lockstep_cluster::records::table::docker_hosts;
+pub(super) use lockstep_cluster::records::table::in_docker as record;
 use lockstep_docker::client::Engine;
+use lockstep_docker::links::orders::this_host;
 
 pub use self::command::{get_images, run_in_docker};
 use super::Stack;
 
 /// The services that `up` has left to Docker, each with the name of its engine's host.
 pub(super) type Recorded = BTreeMap<String, String>;
-
-/// The table of the services that were left to Docker, by project. So a change of their engine is known to be one, and
-/// a command without the files finds them.
-pub(super) fn record(sessions: &Arc<Sessions>) -> Table<String, Recorded> {
-    Table::open(sessions, "in-docker")
-}
 
 /// "`a`, `b`".
 pub(super) fn quoted<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
@@ -59,12 +53,29 @@ impl Stack<'_> {
     /// Notes that this computer's engine has these services.
     pub(super) async fn record_in_docker(&self, services: &[String]) -> anyhow::Result<()> {
         let engine = self.ask_docker(Engine::info).await?.name;
-        self.change_record(|recorded| recorded.extend(services.iter().map(|it| (it.clone(), engine.clone())))).await
+        self.change_record(|recorded| recorded.extend(services.iter().map(|it| (it.clone(), engine.clone())))).await?;
+        let is_here = nix::unistd::gethostname()? == engine.as_str() && self.lone.is_none();
+        let host = this_host(&*self.managed.view()?).filter(|_| is_here).cloned();
+        self.change_hosts(|hosts| {
+            hosts.retain(|service, _| !services.contains(service));
+            hosts.extend(services.iter().filter(|_| host.is_some()).map(|it| (it.clone(), host.clone())));
+        })
+        .await
+    }
+
+    async fn change_hosts(&self, change: impl Fn(&mut BTreeMap<String, Option<String>>)) -> anyhow::Result<()> {
+        let table = docker_hosts(&self.managed.writer.sessions);
+        let changed = table.change(|all| {
+            change(all.entry(self.project.name.clone()).or_default());
+            all.retain(|_, services| !services.is_empty());
+        });
+        changed.await
     }
 
     /// Notes that Docker does not have the current data of the services that are `meant`.
     pub(super) async fn forget_in_docker(&self, is_meant: impl Fn(&String) -> bool) -> anyhow::Result<()> {
-        self.change_record(|recorded| recorded.retain(|service, _| !is_meant(service))).await
+        self.change_record(|recorded| recorded.retain(|service, _| !is_meant(service))).await?;
+        self.change_hosts(|hosts| hosts.retain(|service, _| !is_meant(service))).await
     }
 
     /// A notice that `what` leaves out the services in Docker, if there are any.

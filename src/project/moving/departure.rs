@@ -48,6 +48,7 @@ pub fn to_docker(
         if until_signal(Box::pin(stack.depart(&session, Leaving::All(options), images))).await? {
             stack.forget_in_docker(|_| true).await?;
             lockstep_backup::schedules::remove(&stack.managed.writer.sessions, &stack.owner()).await?;
+            lockstep_backup::files::forget(&stack.managed.writer.sessions, &project.name).await?;
             if stack.lone.is_some() {
                 lone::forget(&project.name)?;
             }

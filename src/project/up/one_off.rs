@@ -23,6 +23,7 @@ use lockstep_spec::boot::LEAST_MIB;
 use lockstep_spec::program::ServiceId;
 use lockstep_store::catalogue::Known;
 
+use super::super::files::provide_images;
 use super::super::listing::State;
 use super::super::notices::Notices;
 use super::super::{Stack, pod};
@@ -217,6 +218,7 @@ impl<'a> OneOff<'a> {
         let dependencies = Vec::from_iter(service.depends_on.keys().filter(|_| !skips_dependencies).cloned());
         let mut options =
             Up { services: dependencies.clone(), skips_dependencies, keeps_schedule: true, ..Up::default() };
+        options.stores_files = true;
         if let Some(group) = group_of(self.project, self.service).filter(|_| needs_its_vm(service)) {
             let listed = step(async { self.stack().await?.list_vms(&group.services).await })?;
             if listed.iter().all(|other| other.service != self.service) {
@@ -281,6 +283,7 @@ impl<'a> OneOff<'a> {
         }
         (own.networks, own.ports) = Default::default();
         images.policy = Some(PullPolicy::Missing);
+        provide_images(self.project, self.arbiter, images)?;
         Ok(self.boot(own, true, images)?.0)
     }
 

@@ -71,6 +71,7 @@ impl Plan<'_> {
         in_use: &DockerUsage,
     ) -> anyhow::Result<()> {
         (self.arriving, self.arriving_networks) = (Some(arriving), networks);
+        Box::pin(self.prepare_files(&stack.managed)).await?;
         self.check_links(stack).await?;
         self.check(stack).await?;
         self.check_storage(stack).await?;

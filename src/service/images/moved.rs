@@ -1,7 +1,8 @@
-//! The images that services have brought from Docker. Each is stored under a tag of its service's own, because the
+//! The images that services have brought from Docker or from the cluster. Each is stored under a tag of its service's own, because the
 //! same tag may mean another image to another project.
 
 use std::path::Path;
+use std::time::SystemTime;
 
 use anyhow::Context;
 use lockstep_compose::{Project, PullPolicy, Service};
@@ -79,6 +80,27 @@ impl Images {
         self.store.add(&Pulled { name: moved.pinned().context("its name is damaged")?.to_string(), ..moved })?;
         self.store.remove(&own_name)?;
         Ok(image)
+    }
+
+    /// Whether a service would miss the image with this `digest`, which the cluster has given it at the time `since`. It
+    /// does not if this computer has got another one later, or the command gets one anyway. `only_own`: a tag that was
+    /// not pulled for this service does not count.
+    pub fn lacks(&self, service: &Service, digest: &Digest, since: SystemTime, only_own: bool) -> anyhow::Result<bool> {
+        let policy = self.policy.unwrap_or(service.pull_policy);
+        if policy == PullPolicy::Always || service.build.is_some() && self.builds.unwrap_or(policy == PullPolicy::Build)
+        {
+            return Ok(false);
+        }
+        let own = self.moved_name(service)?.map(|name| self.store.added(&name)).transpose()?.flatten();
+        let may_be_newer = own.is_some() || !only_own;
+        let known = if own.is_some() { own } else { self.store.added(&service.image.parse()?)? };
+        Ok(known.is_none_or(|(image, time)| image.digest != *digest && !(may_be_newer && time > since)))
+    }
+
+    /// Gives a service an image of the store, whatever its tag means to others.
+    pub fn keep(&self, service: &Service, image: Pulled) -> anyhow::Result<()> {
+        let own_name = self.moved_name(service)?.context("the images are of no project")?;
+        self.store.add(&Pulled { name: own_name.to_string(), ..image })
     }
 
     /// Gives a service the image with this ID. If the store lacks it, `read` gets its files, with a directory for temporary

@@ -20,6 +20,8 @@ use crate::cli::logs::ShowArgs;
 /// It reads compose.yaml or docker-compose.yml and its override file, from this directory or one above it. The VM of a
 /// service is named PROJECT-SERVICE, and all other commands work on it too.
 ///
+/// `up` stores the project's files in the cluster. Where no Compose file is found, `-p NAME` uses those.
+///
 /// A service with `x-lockstep: {engine: docker}` is run by Docker Compose instead, and all these commands cover it too.
 ///
 /// On a machine that is in no cluster, the services run without protection. That needs no root.
@@ -286,7 +288,16 @@ pub(super) enum Command {
         #[arg(long, value_name = "FORMAT", value_parser = ["text", "json"])]
         format: Option<String>,
     },
-    /// Save all volumes of the project in a new directory, also while its services run
+    /// Write the files that the cluster has of a project into a new folder
+    ///
+    /// These are the Compose files, files of variables, secrets, configs and read-only mounts of the last `up`, rollback
+    /// or restore. Data directories and build contexts are not among them.
+    Checkout {
+        /// The directory to create
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
+    },
+    /// Save all volumes of the project, and its files, in a new directory, also while its services run
     ///
     /// That includes the volumes for directories of the host and for the images' VOLUMEs, with any profile. All are
     /// of one moment, as after a power failure of all services.
@@ -304,10 +315,11 @@ pub(super) enum Command {
         #[arg(value_name = "DIR")]
         directory: PathBuf,
     },
-    /// Go back to the images, settings and data that the project had before its last update
+    /// Go back to the files, images, settings and data that the project had before its last update
     ///
-    /// `up` takes a snapshot before it boots a new image. This command says which moment it returns to, and restarts all
-    /// services. The newer data are kept under other names. The project's files are not changed.
+    /// `up` takes a snapshot before it boots a new image or new settings. This command says which moment it returns to,
+    /// restarts all services, and waits until they are healthy. The newer data are kept under other names. The cluster's
+    /// files go back, and a folder is not changed.
     Rollback {
         /// Also take this external volume back; may be given several times
         #[arg(long, value_name = "NAME")]
@@ -454,6 +466,9 @@ pub(super) struct UpArgs {
     /// Take no snapshot before a new image boots. LOCKSTEP_NO_SNAPSHOT=1 does the same
     #[arg(long)]
     pub no_snapshot: bool,
+    /// Apply this folder although it is behind the files that the cluster has of the project
+    #[arg(long)]
+    pub replace_files: bool,
     #[command(flatten)]
     pub stopped: Stopped,
 }
@@ -505,6 +520,7 @@ impl Command {
             Command::Config { .. }
             | Command::AbandonMove
             | Command::Check { .. }
+            | Command::Checkout { .. }
             | Command::Backup { .. }
             | Command::Restore { .. }
             | Command::Rollback { .. }

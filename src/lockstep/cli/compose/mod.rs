@@ -5,6 +5,7 @@ mod attached;
 mod check;
 mod events;
 mod in_docker;
+mod loading;
 mod one_off;
 mod reports;
 mod stats;
@@ -16,7 +17,7 @@ use std::process::ExitCode;
 use anyhow::{Context, bail, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::local_system::invocation::COMPOSE;
-use lockstep_compose::{Project, PullPolicy, Service, Source};
+use lockstep_compose::{Project, PullPolicy, Service};
 use lockstep_hypervisor::process::{runtime, signalled};
 use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_operations::logs::show::Showing;
@@ -24,7 +25,7 @@ use lockstep_operations::lone;
 use lockstep_project::listing::{Listed, State};
 use lockstep_project::moving::{FromDocker, Moves, serve_as_courier, to_docker};
 use lockstep_project::up::{Plan, Up};
-use lockstep_project::{Down, Stack, describe_copies, engines};
+use lockstep_project::{Down, Stack, describe_copies, engines, files};
 use lockstep_service::compatibility;
 use lockstep_service::images::Images;
 use lockstep_service::settings::check::{check, warnings};
@@ -36,55 +37,6 @@ use super::args::hosts::Hosts;
 use super::args::pull::{self, Policy};
 use super::print;
 use super::tables::Table;
-
-fn source(args: &ComposeArgs) -> anyhow::Result<Source> {
-    let text =
-        |(name, value): (std::ffi::OsString, std::ffi::OsString)| name.into_string().ok().zip(value.into_string().ok());
-    let here = std::env::current_dir().context("the working directory is gone")?;
-    let mut source = Source::new(here, std::env::vars_os().filter_map(text).collect());
-    (source.files, source.env_files) = (args.file.clone(), args.env_file.clone());
-    (source.project_name, source.project_directory) = (args.project_name.clone(), args.project_directory.clone());
-    (source.profiles, source.services) = (args.profile.clone(), args.command.services());
-    source.tolerates_absence = args.command.tolerates_absence();
-    Ok(source)
-}
-
-/// Reads the project. Commands for its running services need only its name, as in Docker.
-fn project(args: &ComposeArgs) -> anyhow::Result<Project> {
-    let source = source(args)?;
-    let needs_all_volumes =
-        matches!(args.command, Command::Backup { .. } | Command::Restore { .. } | Command::Rollback { .. });
-    let needs_files = needs_all_volumes
-        || matches!(
-            args.command,
-            Command::Up(_) | Command::Run(_) | Command::Pull { .. } | Command::Build { .. } | Command::Config { .. }
-        );
-    if needs_all_volumes {
-        let mut whole = source.clone();
-        whole.profiles = vec!["*".into()];
-        match lockstep_compose::load(&whole) {
-            Ok(project) => return Ok(project),
-            Err(_) if lockstep_compose::load(&source).is_err() => {}
-            Err(error) => note!("warning: named volumes of inactive profiles may be left out: {error}"),
-        }
-    }
-    match lockstep_compose::load(&source) {
-        Ok(project) => {
-            let is_left_to_up =
-                |warning: &String| matches!(args.command, Command::Up(_)) && project.notices.contains_key(warning);
-            project
-                .warnings
-                .iter()
-                .filter(|it| needs_files && !is_left_to_up(it))
-                .for_each(|warning| note!("warning: {warning}"));
-            Ok(project)
-        }
-        Err(_) if !needs_files && args.project_name.is_some() && !lockstep_compose::has_files(&source) => {
-            Ok(Project { name: lockstep_compose::project_name(&source)?, ..Project::default() })
-        }
-        Err(error) => Err(error.into()),
-    }
-}
 
 /// Fails at Ctrl-C. What has been ordered goes on.
 async fn interruptible<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
@@ -115,6 +67,8 @@ fn up(project: &Project, arbiter: Option<&ArbiterUri>, args: UpArgs) -> anyhow::
     (options.skips_snapshot, options.prints_file_notices) = (args.no_snapshot, true);
     images.builds = choice(args.build, args.no_build);
     images.policy = args.pull.map(pull_policy);
+    (options.stores_files, options.replaces_files) = (true, args.replace_files);
+    files::provide_images(project, arbiter, &mut images)?;
     options.expects_exits = attached.aborts;
     let from_docker = match (args.from_docker, args.fresh) {
         (true, _) => FromDocker::All,
@@ -239,6 +193,7 @@ async fn operate(stack: &Stack<'_>, command: Command) -> anyhow::Result<()> {
         | Command::Build { .. }
         | Command::Config { .. }
         | Command::Check { .. }
+        | Command::Checkout { .. }
         | Command::Agent
         | Command::Courier { .. }
         | Command::Serve => {
@@ -302,7 +257,11 @@ fn get_images(project: &Project, command: &Command) -> anyhow::Result<()> {
     let in_docker =
         Vec::from_iter(services.extract_if(.., |it| project.in_docker.has(&it.name)).map(|it| it.name.clone()));
     for service in services {
-        match images.get(service).with_context(|| format!("service `{}`", service.name)) {
+        let image = images.get(service).with_context(|| format!("service `{}`", service.name));
+        if let Some(image) = image.as_ref().ok().filter(|_| project.is_stored()) {
+            images.keep(service, image.clone())?;
+        }
+        match image {
             Err(error) if ignores_failures => note!("warning: {error:#}"),
             Ok(_) if quiet => {}
             image => print(&image.map(|image| format!("{}: {} {}\n", service.name, image.name, image.digest))?)?,
@@ -328,17 +287,21 @@ pub fn run(args: ComposeArgs) -> anyhow::Result<ExitCode> {
             return runtime()?.block_on(listed).map(|()| ExitCode::SUCCESS);
         }
         Command::Check { ref format } => {
-            return check::run(&source(&args)?, arbiter.is_some(), format.as_deref() == Some("json"));
+            let source = loading::source(&args, arbiter)?.context("there are no files to check")?;
+            return check::run(&source, arbiter.is_some(), format.as_deref() == Some("json"));
         }
         Command::Version { short, ref format } => {
             return Ok(print(&reports::version(short, format.as_deref())).map(|()| ExitCode::SUCCESS)?);
+        }
+        Command::Checkout { ref directory } => {
+            return loading::check_out(&args, arbiter, directory).map(|()| ExitCode::SUCCESS);
         }
         Command::Serve => return runtime()?.block_on(lone::serve()).map(|()| ExitCode::SUCCESS),
         Command::Agent => return runtime()?.block_on(lone::hold()).map(|()| ExitCode::SUCCESS),
         Command::Courier { ref order } => return serve_as_courier(order).map(|()| ExitCode::SUCCESS),
         _ => {}
     }
-    let (project, services) = (project(&args)?, args.command.services());
+    let (project, services) = (loading::project(&args, arbiter)?, args.command.services());
     if let Command::Config { .. } = args.command {
         check(&project, project.services.values())?;
         warnings(&project)?
@@ -357,7 +320,9 @@ pub fn run(args: ComposeArgs) -> anyhow::Result<ExitCode> {
         Command::Down { to_docker: true, remove_orphans, stopped, .. } => {
             let mut options = Down::default();
             (options.grace, options.removes_orphans) = (stopped.timeout, remove_orphans);
-            to_docker(&project, arbiter, &options, Images::open(pull::pull)?)?;
+            let mut images = Images::open(pull::pull)?;
+            files::provide_images(&project, arbiter, &mut images)?;
+            to_docker(&project, arbiter, &options, images)?;
         }
         command @ (Command::Pull { .. } | Command::Build { .. }) => get_images(&project, &command)?,
         Command::Config { format, quiet, services, volumes, directories, images } => print(&match format.as_deref() {

@@ -85,6 +85,7 @@ pub(super) fn run(project: &Project, arbiter: Option<&ArbiterUri>, args: RunArgs
         one_off.rename(name)?;
     }
     (images.builds, images.policy) = (build.then_some(true), pull.map(super::pull_policy));
+    lockstep_project::files::provide_images(project, arbiter, &mut images)?;
     // It would create the volumes, and a later `up` would take them for the project's.
     FirstUp::find(project, arbiter, std::slice::from_ref(service), !no_deps)?.respect_docker(&images)?;
     let result = aside(|| one_off.run(&run, &mut images)).and_then(|(place, words)| {
