@@ -15,8 +15,8 @@ use super::{Monitor, TIMEOUT, Watched};
 
 /// The time between two samples.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The exit status of an order for a container that does not run.
-const DOES_NOT_RUN: u8 = 1;
+/// The exit statuses of a kernel that does not know the order, and of one that takes it for a program.
+const UNKNOWN_ORDER: [u8; 2] = [126, 127];
 
 /// What a service uses. A figure is `None` if it was not measured.
 #[derive(Clone, Debug, Default)]
@@ -102,7 +102,10 @@ impl Watched<'_> {
             let (_sender, hosts) = watch::channel(vec![runner.control.clone()]);
             match timeout(TIMEOUT, order.give(Some(self.name), hosts, TIMEOUT)).await {
                 Ok(Ok(answer)) => usage.take_answer(&answer),
-                Ok(Err(OrderError::Refused(_, code))) => usage.lacks_counters = code != Some(DOES_NOT_RUN),
+                Ok(Err(OrderError::Refused(text, code))) => {
+                    let is_about_order = text.contains(USAGE) || text.starts_with("cannot run");
+                    usage.lacks_counters = is_about_order && code.is_some_and(|code| UNKNOWN_ORDER.contains(&code));
+                }
                 Ok(Err(OrderError::Silent | OrderError::Exec(_))) | Err(_) => {}
             }
         }

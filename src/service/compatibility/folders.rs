@@ -148,13 +148,10 @@ impl Folder<'_> {
         let product = PRODUCTS.into_iter().find(|it| !self.bind.read_only && self.is_called(&format!("{it} {it}s")))?;
         let reason =
             format!("no {product} will reach the host, because it writes to a volume instead of {}", self.shown);
-        let from = format!("{}:{}/.", self.service.name, self.bind.target);
-        let paths = shlex::try_join([&*from, &self.shown]).ok()?;
-        Some(Finding::caveat(
-            Kind::SharedFolder,
-            reason,
-            Advice::say(format!("Fetch them with `lockstep compose cp {paths}`")),
-        ))
+        // A copy into the folder itself would pass for an edit, of which `up` warns.
+        let from = shlex::try_quote(&format!("{}:{}", self.service.name, self.bind.target)).ok()?.into_owned();
+        let advice = Advice::say(format!("Fetch them into another folder with `lockstep compose cp {from} FOLDER`"));
+        Some(Finding::caveat(Kind::SharedFolder, reason, advice))
     }
 
     /// For a writable folder whose files people edit.

@@ -136,10 +136,8 @@ fn shared_vm(project: &Project, service: &Service) -> Option<Finding> {
          other, and all restart when you change one",
         group.reasons.join(" and ")
     );
-    let words = format!(
-        "To keep them apart, let them have nothing in common but networks. To accept it, give {} the line",
-        listed(&group.services)?
-    );
+    let words =
+        format!("To keep them apart, remove what ties them. To accept it, give {} the line", listed(&group.services)?);
     Some(Finding::caveat(Kind::SharedVm, reason, Advice::write(&words, vm_line(project, service))))
 }
 

@@ -100,7 +100,7 @@ fn a_copied_folder_says_which_files_will_not_arrive() {
             "volumes: ['./dumps:/dumps']",
             "no dump will reach the host, because it writes to a volume instead of ./dumps",
         ),
-        ("volumes: ['./my dumps:/db/out']", "Fetch them with `lockstep compose cp a:/db/out/. './my dumps'`"),
+        ("volumes: ['./dumps:/db/my out']", "with `lockstep compose cp 'a:/db/my out' FOLDER`"),
         ("volumes: ['/srv/x:/x']", "later changes by other programs, and other programs will not see what it writes"),
         (
             "volumes: ['./site:/import:ro']",

@@ -188,12 +188,13 @@ volumes: {{rows: , files: }}",
         let actions = own.filter_map(|line| line.split(' ').nth(3));
         Vec::from_iter(actions.filter(|it| ["create", "start", "die", "destroy"].contains(it))).join(" ")
     };
-    let of_app = "start die start die start die destroy create start die destroy";
-    support::eventually("the last events", || {
-        println!("{}", events.output());
-        (actions("app") == of_app && actions("proxy") == "create start die start die destroy").then_some(())
-    });
-    assert!(!events.output().contains("service=db"));
+    let ends_twice =
+        || (actions("app").matches("destroy").count() == 2 && actions("proxy").ends_with("destroy")).then_some(());
+    support::eventually("the last events", ends_twice);
+    let (of_app, output) = (actions("app"), events.output());
+    assert!(of_app.starts_with("start die start die start die destroy create start die"), "{output}");
+    assert_eq!(actions("proxy"), "create start die start die destroy", "{output}");
+    assert!(!output.contains("service=db"));
     assert_eq!(shop.in_docker(), [""; 0]);
     assert_eq!(shop.run("lockstep compose ls --all --quiet; lockstep network list --json"), "");
 }
