@@ -20,6 +20,11 @@ pub(crate) fn table(sessions: &Arc<Sessions>) -> Table<String, Row> {
     Table::open(sessions, "projects")
 }
 
+/// Whether the cluster has the files of this project.
+pub async fn has_files(sessions: &Arc<Sessions>, project: &str) -> anyhow::Result<bool> {
+    Ok(table(sessions).read().await?.contains_key(project))
+}
+
 /// What `up` has stored of a project.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {

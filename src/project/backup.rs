@@ -14,7 +14,7 @@ use lockstep_operations::volumes::staged_name;
 use lockstep_store::transfer::Transfer;
 
 use super::Stack;
-use super::inventory::Inventory;
+use super::inventory::{Inventory, check_unnamed, delete_volumes};
 use super::origin::Directory;
 
 /// Whether the files declare this volume, or it is the project's for a directory or for an image's `VOLUME`.
@@ -68,7 +68,7 @@ impl Stack<'_> {
     }
 
     /// Creates the project's volumes from a backup: all, or none. If it `replaces` volumes, those get other names.
-    pub async fn restore(&self, from: &Path, replaces: bool) -> anyhow::Result<()> {
+    pub(crate) async fn restore_volumes(&self, from: &Path, replaces: bool) -> anyhow::Result<()> {
         let manifest = Manifest::read(from)?;
         let saved_files = StoredFiles::in_backup(from, &self.project.name)?;
         let names = Vec::from_iter(manifest.volumes.iter().map(|saved| manifest.name_in(self.project, saved)));
@@ -84,7 +84,7 @@ impl Stack<'_> {
         ensure!(!inventory.catalogue.nodes.is_empty(), "there are no storage nodes: start the agents with --store DIR");
         for name in names.iter().filter(|name| inventory.has(name)) {
             ensure!(replaces, "the volume `{name}` exists already. --replace keeps it under another name");
-            inventory.check_unnamed(name)?;
+            check_unnamed(&*self.managed.view()?, name)?;
         }
         if manifest.checksums.is_none() {
             note!("this backup cannot be verified: it has no checksums, like all of release 0.6");
@@ -93,7 +93,7 @@ impl Stack<'_> {
             note!("warning: the backup lacks the volume `{name}`, which keeps its present data");
         }
         let staged = Vec::from_iter(names.iter().map(|name| staged_name(name)));
-        let discard = async || self.delete_volumes(&staged.iter().cloned().collect()).await;
+        let discard = async || delete_volumes(self, &staged).await;
         // A restore that was killed may have left them.
         discard().await?;
         inventory.known.renew().await?;
@@ -106,7 +106,7 @@ impl Stack<'_> {
             names
                 .iter()
                 .filter(|it| now.catalogue.volumes.contains_key(*it))
-                .try_for_each(|it| inventory.check_unnamed(it))
+                .try_for_each(|it| check_unnamed(&*self.managed.view()?, it))
         });
         let written = written.await;
         transfer.end().await.unwrap_or_else(|left| note!("warning: {left}"));

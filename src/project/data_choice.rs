@@ -12,7 +12,7 @@ use lockstep_service::names::shown;
 
 use super::Stack;
 use super::identity::Location;
-use super::inventory::{Candidate, Inventory};
+use super::inventory::{Candidate, Inventory, check_unnamed};
 use super::origin::{Directory, copied_directories};
 
 /// Stands for the files that the directory has on this computer.
@@ -160,7 +160,7 @@ impl Decisions {
             if let Some(old) = old.as_ref().filter(is_mounted) {
                 bail!("--data-from: the project mounts the volume `{old}` elsewhere");
             }
-            old.iter().chain([new]).try_for_each(|volume| inventory.check_unnamed(volume))?;
+            old.iter().chain([new]).try_for_each(|volume| check_unnamed(&*stack.managed.view()?, volume))?;
         }
         Ok(decisions)
     }

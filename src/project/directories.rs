@@ -292,21 +292,3 @@ impl<'a> Provision<'a> {
         inventory.change(volume, |identity| _ = identity.copied.insert(PathBuf::new(), copied_ns)).await
     }
 }
-
-impl Stack<'_> {
-    /// Creates the missing volumes for the directories of these services, and tells the user where their data are.
-    pub(super) async fn provide_directories(
-        &self,
-        services: impl Iterator<Item = &Service>,
-        choices: &[DataChoice],
-        notices: &mut Notices,
-    ) -> anyhow::Result<()> {
-        let provision =
-            Provision::survey(self, (&Vec::from_iter(services), &BTreeSet::new()), choices, notices).await?;
-        provision.claim(self).await?;
-        for copy in &provision.copies {
-            provision.copy(self, &copy.volume).await?;
-        }
-        Ok(())
-    }
-}

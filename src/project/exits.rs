@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use lockstep_abi::exec::pod::Phase;
-use lockstep_compose::Condition;
 use lockstep_docker::api::exit_code;
 
-use super::{Stack, pod};
+use super::{Stack, is_job, pod};
 
 /// The time between two polls. A pod's kernel must be asked.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -36,12 +35,6 @@ impl Stack<'_> {
         Ok(status.filter(|it| it.ends_in_a_row > 0 || it.phase == Phase::Exited).map(|it| it.exit_status))
     }
 
-    /// Whether another service waits for this one's success.
-    fn is_job(&self, service: &str) -> bool {
-        let mut dependencies = self.project.whole().services.values().filter_map(|other| other.depends_on.get(service));
-        dependencies.any(|it| it.condition == Condition::CompletedSuccessfully)
-    }
-
     /// Waits for the first of these services to exit, and returns it with its status. The success of a job counts only
     /// if that is the `chosen` one, or if no other is left.
     pub async fn await_exit(&self, services: &[String], chosen: Option<&str>) -> anyhow::Result<(String, u8)> {
@@ -50,7 +43,9 @@ impl Stack<'_> {
         loop {
             for service in watched.clone() {
                 match self.exit_status(&service).await? {
-                    Some(0) if self.is_job(&service) && Some(service.as_str()) != chosen && watched.len() > 1 => {
+                    Some(0)
+                        if is_job(self.project, &service) && Some(service.as_str()) != chosen && watched.len() > 1 =>
+                    {
                         watched.retain(|other| *other != service);
                     }
                     Some(status) => return Ok((service, status)),

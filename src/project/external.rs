@@ -58,7 +58,7 @@ impl Stack<'_> {
     pub(super) async fn check_externals(
         &self,
         services: impl Iterator<Item = &Service>,
-        arriving: Option<&BTreeSet<String>>,
+        arriving: &BTreeSet<String>,
         linked: &BTreeSet<String>,
     ) -> anyhow::Result<()> {
         let (project, mut networks, mut volumes) = (self.project, BTreeSet::new(), BTreeSet::new());
@@ -69,7 +69,7 @@ impl Stack<'_> {
             volumes.extend(mounted.filter(|it| it.is_external).map(|it| &it.name));
         }
         networks.retain(|name| !linked.contains(*name));
-        volumes.retain(|name| arriving.is_none_or(|arriving| !arriving.contains(*name)));
+        volumes.retain(|name| !arriving.contains(*name));
         let missing = [self.missing_networks(networks).await?, self.missing_volumes(volumes).await?].concat();
         ensure!(missing.is_empty(), "{}", missing.join("\n"));
         Ok(())

@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use anyhow::{Context, bail};
 use lockstep_backup::files::Update;
-use lockstep_cluster::local_system::invocation::COMPOSE;
 use lockstep_compose::{Project, Service};
 use lockstep_image::reference::Reference;
 use lockstep_image::roots::RootId;
@@ -18,6 +17,17 @@ use lockstep_spec::root_files::{ProgramRoot, add_host_files, private_image};
 use lockstep_spec::{Image, VmSpec};
 
 use super::Stack;
+
+/// New copies of the host's files for a VM.
+pub(crate) struct Renewal {
+    /// The root image that has the old ones.
+    image: Image,
+    files: Tree,
+    /// One that has changed.
+    pub path: PathBuf,
+    /// The services that mount them.
+    services: Vec<String>,
+}
 
 /// Replaces the root image `old`.
 struct NewRoot {
@@ -85,52 +95,43 @@ impl Stack<'_> {
         Ok(changed.map(|path| (image, whole, path)))
     }
 
-    /// Gives the cluster's files the mounts of these services, or a later `up` without the folder would undo them.
-    async fn store_mounts(&self, services: &[String]) -> anyhow::Result<()> {
-        // The VMs of one command replace the files one after the other.
-        let _turn = self.turn("").await;
+    /// What gives the cluster's files the mounts of these services. Otherwise a later `up` without the folder would undo them.
+    async fn update_of_mounts(&self, services: &[String]) -> anyhow::Result<Option<Update>> {
         let files = services.iter().filter_map(|name| self.project.services.get(name)).flat_map(|it| &it.files);
-        match Update::of_mounts(&self.managed, self.project, &Vec::from_iter(files)).await? {
-            Some(update) => update.store(&self.managed).await,
-            None => Ok(()),
-        }
+        Box::pin(Update::of_mounts(&self.managed, self.project, &Vec::from_iter(files))).await
     }
 
-    /// Lets the next boot of a VM have the files of these services as they are now. Returns whether any have changed. A
-    /// pod in which other services run keeps its files.
-    pub(super) async fn renew_files(&self, vm: &str, services: &[String]) -> anyhow::Result<bool> {
+    /// Compares the copies that these services have in a VM with the host's files. `None`: the copies stay.
+    pub(super) async fn renewal(&self, vm: &str, services: &[String]) -> Option<Renewal> {
         // Without its folder, whatever this computer has at those paths is not the project's.
         if self.project.is_stored() || self.project.services.is_empty() {
-            return Ok(false);
+            return None;
         }
-        let (image, files, path) = match self.changed_files(vm, services).await {
-            Ok(Some(changed)) => changed,
-            Ok(None) => return Ok(false),
-            Err(error) => {
-                note!("warning: `{vm}` keeps its copies of the host's files: {error:#}");
-                return Ok(false);
-            }
-        };
-        let path = path.display();
-        if let Some(other) = self.life_cycle(vm)?.running().await?.iter().find(|other| !services.contains(other)) {
-            note!(
-                "warning: {path} has changed, but `{vm}` keeps its old copy while `{other}` runs there. To boot them all \
-                 with the new one: {COMPOSE} up -d"
-            );
-            return Ok(false);
+        let changed = self.changed_files(vm, services).await;
+        let warn = |error: &anyhow::Error| note!("warning: `{vm}` keeps its copies of the host's files: {error:#}");
+        let (image, files, path) = changed.inspect_err(warn).ok()??;
+        if let Err(error) = self.update_of_mounts(services).await {
+            note!("warning: `{vm}` keeps its copy of {}: {error:#}", path.display());
+            return None;
         }
-        if let Err(error) = Box::pin(self.store_mounts(services)).await {
-            note!("warning: `{vm}` keeps its copy of {path}: {error:#}");
-            return Ok(false);
+        Some(Renewal { image, files, path, services: services.into() })
+    }
+
+    /// Lets the next boot of a VM have the new copies.
+    pub(super) async fn renew_files(&self, vm: &str, renewal: &Renewal) -> anyhow::Result<()> {
+        let Renewal { image, files, path, services } = renewal;
+        // The step for another VM may have replaced the cluster's files since the observation.
+        if let Some(update) = self.update_of_mounts(services).await? {
+            update.store(&self.managed).await?;
         }
-        let file = private_image(&files)?;
+        let file = private_image(files)?;
         // That lets later comparisons find the file on this computer.
         lockstep_machine::machine::root_image::open(&file)?;
         let change = NewRoot { old: image.id, new: RootId::of(&file)? };
-        protect::send(&*self.managed.view()?, vm, &Image { id: change.new, ..image }, &file).await?;
+        protect::send(&*self.managed.view()?, vm, &Image { id: change.new, ..image.clone() }, &file).await?;
         let request = Request::new(vm, Mode::NextBoot, &change);
         self.managed.write(async |managed| request.write(managed).await).await?;
-        note!("`{vm}` gets a new copy of {path}");
-        self.managed.renewed().await.map(|()| true)
+        note!("`{vm}` gets a new copy of {}", path.display());
+        self.managed.renewed().await
     }
 }

@@ -5,9 +5,11 @@ use std::path::Path;
 
 use anyhow::bail;
 use lockstep_cluster::records::table::{Table, directories};
+use lockstep_cluster::state::View;
 use lockstep_compose::Project;
-use lockstep_operations::volumes::owners;
+use lockstep_hypervisor::output::print;
 use lockstep_operations::volumes::replace::{SET_ASIDE, replace};
+use lockstep_operations::volumes::{self, owners};
 use lockstep_service::names::{own_name, vm_name};
 use lockstep_store::catalogue::{Catalogue, Known};
 
@@ -37,6 +39,26 @@ pub(super) struct Inventory<'a> {
 
 fn table(stack: &Stack<'_>) -> Table<u64, Identity> {
     directories(&stack.managed.writer.sessions)
+}
+
+/// Fails if a VM would miss this volume under its present name.
+pub(crate) fn check_unnamed(view: &View, volume: &str) -> anyhow::Result<()> {
+    let Some(vm) = owners::named_by(view, volume) else { return Ok(()) };
+    let project = super::project_of(&view.vms[vm]);
+    let command = project.map_or_else(|| format!("rm {vm}"), |project| format!("compose -p {project} down"));
+    bail!("the VM `{vm}` has the volume `{volume}`, so nothing was changed. First run: lockstep {command}")
+}
+
+/// Deletes those of these volumes that exist, unless a VM needs one.
+pub(crate) async fn delete_volumes(stack: &Stack<'_>, names: impl IntoIterator<Item = &String>) -> anyhow::Result<()> {
+    for name in names {
+        let known = Known::read(lockstep_arbiter::catalogue::over(stack.managed.writer.sessions.clone())).await?;
+        if known.newest().catalogue.volumes.contains_key(name) {
+            volumes::delete(stack.arbiter(), &known, name, false).await?;
+            print(&format!("volume {name}: deleted\n"))?;
+        }
+    }
+    Ok(())
 }
 
 impl<'a> Inventory<'a> {
@@ -258,15 +280,6 @@ impl<'a> Inventory<'a> {
         let is_own =
             |name: &&String| Project::split_directory_volume(name).is_some_and(|it| it.0 == self.stack.project.name);
         self.others().filter(is_own)
-    }
-
-    /// Fails if a VM would miss this volume under its present name.
-    pub fn check_unnamed(&self, volume: &str) -> anyhow::Result<()> {
-        let view = self.stack.managed.view()?;
-        let Some(vm) = owners::named_by(&view, volume) else { return Ok(()) };
-        let project = super::project_of(&view.vms[vm]);
-        let command = project.map_or_else(|| format!("rm {vm}"), |project| format!("compose -p {project} down"));
-        bail!("the VM `{vm}` has the volume `{volume}`, so nothing was changed. First run: lockstep {command}")
     }
 
     /// Gives volumes new names, all or none. One that has such a name already is kept under another.

@@ -1,8 +1,17 @@
 //! Runs a Compose project. Each service is a VM of the agents, or a container in a pod. The VM's specification names
 //! its services.
 //!
+//! A command that changes a project takes its lock, observes the cluster and Docker once, turns that into a plan, and
+//! applies the plan.
+//!
 //! | module | what is in it |
 //! | --- | --- |
+//! | `change` | those commands |
+//! | `options` | what the user asks of them |
+//! | `observe` | reads what a plan depends on |
+//! | `plan` | turns that into steps, or into a refusal, without any I/O |
+//! | `apply` | carries the steps out |
+//! | [`one_off`] | the container of a `run` or `cp` |
 //! | `directories` | copies writable directories of the host into volumes |
 //! | `growth` | lifts the limit of a volume whose `size` is gone |
 //! | `room` | checks that such copies fit |
@@ -14,21 +23,19 @@
 //! | [`files`] | reads a project from the cluster's files |
 //! | `backup` | saves and restores all volumes |
 //! | `safeguard` | takes the snapshot before an update |
-//! | `rollback` | brings the project back to a snapshot |
+//! | `rollback` | the snapshot that the project goes back to |
 //! | `first_up` | keeps a first start from ignoring what Docker has of the project |
-//! | [`up`] | creates, changes and starts the services |
 //! | `external` | checks that external networks and volumes exist |
 //! | `notices` | the messages that it prints only once |
 //! | `life_cycle` | starts, stops and describes a service, whether it is alone in its VM or not |
 //! | `pod` | gives orders to the kernel of a VM with several services |
-//! | `pod_update` | gives such a VM its settings |
 //! | `host_files` | renews the copies of the host's files |
 //! | `labels` | lists the services for proxies |
 //! | `ports` | makes sure that published ports lead to the services |
-//! | `start` | starts and restarts the VMs that they have |
+//! | `vms` | starts, stops and removes one VM |
 //! | `conditions` | waits for what `depends_on` asks for |
-//! | `down`, `removal` | stop and remove them |
-//! | `engines` | the services that stay in Docker, and the commands that cover both kinds |
+//! | `kill` | sends them signals |
+//! | `engines` | the services that stay in Docker, and the reports that cover both kinds |
 //! | `moving` | moves a project in from Docker, and out again |
 //! | [`listing`] | their states and their output |
 //! | `processes`, `used_images` | their processes and their images |
@@ -39,12 +46,13 @@
 #[macro_use(note)]
 extern crate lockstep_hypervisor;
 
+mod apply;
 mod backup;
+mod change;
 mod conditions;
 mod conflicts;
 mod data_choice;
 mod directories;
-mod down;
 mod edits;
 pub mod engines;
 mod exits;
@@ -55,26 +63,28 @@ mod growth;
 mod host_files;
 mod identity;
 mod inventory;
+mod kill;
 mod labels;
 mod life_cycle;
 pub mod listing;
 pub mod moving;
 mod notices;
+mod observe;
+pub mod one_off;
+mod options;
 mod origin;
+mod plan;
 mod pod;
-mod pod_update;
 mod ports;
 pub mod processes;
-mod removal;
 mod rollback;
 mod room;
 mod safeguard;
-mod start;
 #[cfg(test)]
 #[path = "../../tests/support/test_project.rs"]
 mod test_project;
-pub mod up;
 pub mod used_images;
+mod vms;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::repeat;
@@ -82,9 +92,9 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+pub use change::up::up;
 pub use data_choice::DataChoice;
 pub use directories::describe_copies;
-pub use down::Down;
 pub use first_up::FirstUp;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_backup::safeguard::Safeguard;
@@ -96,14 +106,15 @@ use lockstep_docker::client as docker;
 use lockstep_hypervisor::process::GRACE;
 use lockstep_operations::lone;
 use lockstep_operations::orders::Managed;
-use tokio::sync::watch;
+pub use options::{Down, FromDocker, Mode, Order, Rollback, Up};
+pub use plan::{Line, Preview};
 
 /// A project, and the cluster in which it runs.
 pub struct Stack<'a> {
     project: &'a Project,
     managed: Managed,
     /// `None`: it is a real cluster.
-    lone: Option<lone::InUse>,
+    lone: Option<Arc<lone::InUse>>,
     /// The waits that the user was told of. Several services may wait for the same.
     announced: Mutex<BTreeSet<String>>,
     /// For each pod, what its services hold while they boot or stop it.
@@ -113,7 +124,7 @@ pub struct Stack<'a> {
     /// Whether a service that exits at once has started all the same.
     expects_exits: bool,
     /// Only `up` has one.
-    safeguard: Option<Safeguard>,
+    safeguard: OnceLock<Safeguard>,
     /// The services that Docker runs: by the files, or without those by the cluster's record.
     in_docker: BTreeSet<String>,
     /// This computer's, once it has been needed.
@@ -133,6 +144,44 @@ fn services_of(project: &Project, vm: &Vm) -> Vec<String> {
 /// The project whose services a VM has from its next boot on.
 fn project_of(vm: &Vm) -> Option<String> {
     Some(vm.next_program().own_service()?.project.clone())
+}
+
+/// Each of the `named` services that has a VM, or each of all, after the name of that VM.
+fn vms_in(project: &Project, view: &View, named: &[String]) -> anyhow::Result<BTreeSet<(String, String)>> {
+    let all = view.vms.iter().flat_map(|(name, vm)| repeat(name.clone()).zip(services_of(project, vm)));
+    let vms: BTreeSet<_> = all.filter(|(_, service)| named.is_empty() || named.contains(service)).collect();
+    for name in named {
+        let exists = project.services.contains_key(name) || vms.iter().any(|(_, service)| service == name);
+        ensure!(exists, "the project `{}` has no service {name:?}", project.name);
+    }
+    Ok(vms)
+}
+
+/// The VMs that `run` and `cp` have now for the `named` services, or for any. A command that was killed leaves one.
+fn one_offs(project: &Project, view: &View, named: &[String]) -> Vec<String> {
+    let is_meant = |service: &str| named.is_empty() || named.iter().any(|name| name == service);
+    let is_one = |vm: &Vm| {
+        let service = vm.next_program().service.as_ref();
+        service.is_some_and(|it| it.is_one_off && it.project == project.name && is_meant(&it.name))
+    };
+    view.vms.iter().filter(|(_, vm)| is_one(vm)).map(|(name, _)| name.clone()).collect()
+}
+
+/// Whether the project has files, and they do not enable this service.
+fn is_left_out(project: &Project, service: &str) -> bool {
+    let enabled = &project.whole().services;
+    (!enabled.is_empty() || !project.disabled.is_empty()) && !enabled.contains_key(service)
+}
+
+/// Whether another service waits for this one's success.
+fn is_job(project: &Project, service: &str) -> bool {
+    let mut dependencies = project.whole().services.values().filter_map(|other| other.depends_on.get(service));
+    dependencies.any(|it| it.condition == Condition::CompletedSuccessfully)
+}
+
+/// How long a service's program may take to end. `given`: the time that the command names.
+fn grace_of(project: &Project, service: &str, given: Option<Duration>) -> Duration {
+    given.or_else(|| project.services.get(service)?.stop_grace_period).unwrap_or(GRACE)
 }
 
 /// What a command waits for, in its messages.
@@ -164,47 +213,12 @@ async fn together(work: impl IntoIterator<Item = impl Future<Output = anyhow::Re
     first.map_or(Ok(()), Err)
 }
 
-/// Does the `work` for each of these services, by its index, as soon as that of its dependencies among them is done. One
-/// whose required dependency has failed is left out.
-async fn after_dependencies(
-    project: &Project,
-    services: &[&String],
-    work: impl AsyncFn(usize) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    with_progress(project, services, &Progress::default(), async |index| work(index).await.map(|()| true)).await
-}
-
-/// The services whose work has ended, each with whether it has succeeded.
-type Progress = watch::Sender<BTreeMap<String, bool>>;
-
-/// Runs `work` on services, which returns whether it was possible. Others can follow its `progress`.
-async fn with_progress(
-    project: &Project,
-    services: &[&String],
-    progress: &Progress,
-    work: impl AsyncFn(usize) -> anyhow::Result<bool>,
-) -> anyhow::Result<()> {
-    together((0..services.len()).map(async |index| {
-        let mut may_start = true;
-        for (name, dependency) in project.services.get(services[index]).iter().flat_map(|it| &it.depends_on) {
-            if services.contains(&name) {
-                let has_succeeded = progress.subscribe().wait_for(|ended| ended.contains_key(name)).await?[name];
-                may_start &= has_succeeded || !dependency.is_required;
-            }
-        }
-        let result = if may_start { work(index).await } else { Ok(false) };
-        progress.send_modify(|ended| _ = ended.insert(services[index].clone(), matches!(result, Ok(true))));
-        result.map(drop)
-    }))
-    .await
-}
-
 impl<'a> Stack<'a> {
     /// Connects to the cluster. Without one, that is an agent on this machine, which is started if need be.
     pub async fn open(project: &'a Project, arbiter: Option<&ArbiterUri>) -> anyhow::Result<Self> {
         let (managed, lone) = match arbiter {
             Some(arbiter) => (Managed::open(arbiter).await?, None),
-            None => lone::open().await.map(|(managed, lone)| (managed, Some(lone)))?,
+            None => lone::open().await.map(|(managed, lone)| (managed, Some(lone.into())))?,
         };
         managed.view()?.check_project(&project.name)?;
         let in_docker = match project.whole().services.is_empty() && project.disabled.is_empty() {
@@ -216,6 +230,17 @@ impl<'a> Stack<'a> {
         };
         let (announced, turns, timeout, expects_exits, safeguard, engine) = Default::default();
         Ok(Stack { project, managed, lone, announced, turns, timeout, expects_exits, safeguard, in_docker, engine })
+    }
+
+    /// The same connection for this project or a part of it, without the state of a command.
+    fn for_project<'p>(&self, project: &'p Project) -> Stack<'p> {
+        let in_docker = match project.in_docker.services.is_empty() && !project.services.is_empty() {
+            true => BTreeSet::new(),
+            false => self.in_docker.clone(),
+        };
+        let (managed, lone, engine) = (self.managed.clone(), self.lone.clone(), self.engine.clone());
+        let (announced, turns, timeout, expects_exits, safeguard) = Default::default();
+        Stack { project, managed, lone, announced, turns, timeout, expects_exits, safeguard, in_docker, engine }
     }
 
     fn owner(&self) -> Owner {
@@ -241,14 +266,7 @@ impl<'a> Stack<'a> {
 
     /// Each of the `named` services that has a VM, or each of all, after the name of that VM.
     fn vms(&self, named: &[String]) -> anyhow::Result<BTreeSet<(String, String)>> {
-        let view = self.view()?;
-        let all = view.vms.iter().flat_map(|(name, vm)| repeat(name.clone()).zip(services_of(self.project, vm)));
-        let vms: BTreeSet<_> = all.filter(|(_, service)| named.is_empty() || named.contains(service)).collect();
-        for name in named {
-            let exists = self.project.services.contains_key(name) || vms.iter().any(|(_, service)| service == name);
-            ensure!(exists, "the project `{}` has no service {name:?}", self.project.name);
-        }
-        Ok(vms)
+        vms_in(self.project, &*self.view()?, named)
     }
 
     /// The projects that have VMs.
@@ -269,17 +287,6 @@ impl<'a> Stack<'a> {
         Ok(running.filter_map(project_of).collect())
     }
 
-    /// The VMs that `run` and `cp` have now for the `named` services, or for any. A command that was killed leaves one.
-    fn one_offs(&self, named: &[String]) -> anyhow::Result<Vec<String>> {
-        let view = self.view()?;
-        let is_meant = |service: &str| named.is_empty() || named.iter().any(|name| name == service);
-        let is_one = |vm: &Vm| {
-            let service = vm.next_program().service.as_ref();
-            service.is_some_and(|it| it.is_one_off && it.project == self.project.name && is_meant(&it.name))
-        };
-        Ok(view.vms.iter().filter(|(_, vm)| is_one(vm)).map(|(name, _)| name.clone()).collect())
-    }
-
     /// The name of the VM that a service has now.
     pub fn vm_of(&self, service: &str) -> anyhow::Result<String> {
         let vm = self.vms(&[service.into()])?.pop_first().map(|(vm, _)| vm);
@@ -292,17 +299,6 @@ impl<'a> Stack<'a> {
 
     /// How long a service's program may take to end. `given`: the time that the command names.
     fn grace(&self, service: &str, given: Option<Duration>) -> Duration {
-        given.or_else(|| self.project.services.get(service)?.stop_grace_period).unwrap_or(GRACE)
-    }
-
-    /// The VMs of [`vms`](Self::vms) with their services, grouped in the order of their starts. Those that the files do
-    /// not have come last.
-    fn vms_in_rounds(&self, named: &[String]) -> anyhow::Result<Vec<Vec<(String, String)>>> {
-        let (mut vms, mut rounds) = (self.vms(named)?, Vec::new());
-        for round in in_rounds(self.project.start_order(&[], true)?) {
-            rounds.push(vms.extract_if(.., |(_, name)| round.iter().any(|service| service.name == *name)).collect());
-        }
-        rounds.push(vms.into_iter().collect());
-        Ok(rounds)
+        grace_of(self.project, service, given)
     }
 }

@@ -51,9 +51,6 @@ pub(super) trait LifeCycle: Inspect {
     /// Stops a service that is about to start again.
     async fn interrupt(&self, service: &str, grace: Duration) -> anyhow::Result<()>;
 
-    /// Makes sure that the next start of a service boots the VM.
-    async fn require_boot(&self, grace: Duration) -> anyhow::Result<()>;
-
     /// Stops a service for good, and the VM with its last one. `all` are the services that the command stops.
     async fn stop(&self, service: &str, grace: Duration, all: &[&String]) -> anyhow::Result<()>;
 
@@ -89,9 +86,3 @@ impl Stack<'_> {
         Ok(self.life_cycle(&self.vm_of(service)?)?.container(service).map(Into::into))
     }
 }
-
-/// Programs may run these released futures on any thread.
-const _: fn(&Stack, &super::up::Plan) = |stack, plan| {
-    fn is_send(_: impl Send) {}
-    is_send((stack.list(&[]), plan.await_ready(stack, None)));
-};

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_cluster::records::table::Table;
-use lockstep_compose::{Condition, Restart, Service};
+use lockstep_compose::{Restart, Service};
 use lockstep_operations::protect::is_too_small_for_logs;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Stack;
+use super::{Stack, is_job};
 
 /// The hashes of a project's notices.
 #[derive(Default)]
@@ -44,11 +44,7 @@ impl Notices {
 
     /// Names the `services` that nothing would bring back after a power failure.
     pub fn print_lack_of_restart(&mut self, stack: &Stack<'_>, services: &[&Service]) -> anyhow::Result<()> {
-        let is_job = |name: &String| {
-            let mut waits = stack.project.services.values().filter_map(|other| other.depends_on.get(name));
-            waits.any(|it| it.condition == Condition::CompletedSuccessfully)
-        };
-        let staying_down = services.iter().filter(|it| it.restart == Restart::No && !is_job(&it.name));
+        let staying_down = services.iter().filter(|it| it.restart == Restart::No && !is_job(stack.project, &it.name));
         let names = Vec::from_iter(staying_down.map(|it| format!("`{}`", it.name))).join(", ");
         if !names.is_empty() && stack.lone.is_none() && is_too_small_for_logs(&*stack.managed.view()?, stack.arbiter())
         {

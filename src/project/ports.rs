@@ -5,7 +5,9 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use lockstep_agent::ingress;
 use lockstep_cluster::local_system::ports::open;
-use lockstep_hypervisor::net::user::publish::Ports;
+use lockstep_docker::client::Port;
+use lockstep_hypervisor::net::user::publish::{Ports, Protocol};
+use lockstep_service::settings::Settings;
 use lockstep_spec::address::Address;
 use tokio::time::{Instant, sleep};
 
@@ -41,6 +43,26 @@ impl Stack<'_> {
             Ok(())
         };
         if self.lone.is_some() { within_timeout(check).await } else { Ok(()) }
+    }
+
+    /// Before a move in: fails if this computer is the only host, and a port of a new VM is taken by something else than
+    /// the containers, which have those that are `held`.
+    pub(super) fn check_ports_beside(&self, services: &[Settings<'_>], held: &[Port]) -> anyhow::Result<()> {
+        let (view, here) = (self.managed.view()?, nix::unistd::gethostname()?);
+        if self.lone.is_none() && !view.hosts.keys().all(|host| here == host.as_str()) {
+            return Ok(());
+        }
+        let as_ports = |it: &Port| {
+            let protocol = if it.is_udp { Protocol::Udp } else { Protocol::Tcp };
+            Ports::one(it.address.filter(|ip| !ip.is_unspecified()), it.number, 1, protocol)
+        };
+        for settings in services.iter().filter(|settings| !view.vms.contains_key(&settings.vm)) {
+            for port in settings.fixed_ports().filter(|port| !held.iter().any(|it| as_ports(it).collides_with(port))) {
+                let opened = open(&port, settings.service.address.as_ref());
+                opened.with_context(|| format!("`{}` cannot publish {port}", settings.service.name))?;
+            }
+        }
+        Ok(())
     }
 
     /// After a start: fails if every host reports that it cannot open a port of the VM, and warns if some do.

@@ -11,11 +11,11 @@ use lockstep_service::images::{Images, moved};
 use lockstep_spec::VmSpec;
 use lockstep_spec::root_files::{ProgramRoot, add_host_files};
 
+use super::Stack;
 use super::host_files::{leave_out_seeds, take_sources};
-use super::{Stack, pod};
 
 impl Stack<'_> {
-    fn declared_volumes(&self) -> BTreeSet<String> {
+    pub(super) fn declared_volumes(&self) -> BTreeSet<String> {
         self.project.volumes.values().map(|volume| volume.name.clone()).collect()
     }
 
@@ -23,30 +23,6 @@ impl Stack<'_> {
         let mut safeguard = Safeguard::begin(&self.managed, self.owner(), is_enabled).await?;
         safeguard.more_volumes = self.declared_volumes();
         Some(safeguard)
-    }
-
-    /// Does the `work` that starts these services, with a snapshot before it if that boots a new image. `restarts`: it
-    /// stops them first, which does not boot a pod.
-    pub(super) async fn with_snapshot(
-        &self,
-        services: &[String],
-        restarts: bool,
-        work: impl Future<Output = anyhow::Result<()>>,
-    ) -> anyhow::Result<()> {
-        self.managed.renewed().await?;
-        let mut booted = BTreeSet::new();
-        let vms = self.vms(services)?;
-        for (vm, _) in &vms {
-            let state = self.state_of(vm)?;
-            booted.extend((state.runner().is_none() || (restarts && pod::containers(&state).is_empty())).then_some(vm));
-        }
-        let booted = Vec::from_iter(booted.into_iter().map(String::as_str));
-        let safeguard = Safeguard::before_boots(&self.managed, &booted, self.declared_volumes()).await;
-        work.await?;
-        if let Some(safeguard) = safeguard {
-            safeguard.with_services(&vms).succeed(false).await;
-        }
-        Ok(())
     }
 
     /// The services whose update a command of `service` may prepare.

@@ -148,8 +148,9 @@ services: {{db: {{<<: *small, volumes: ['./db:/data']}}, app: {{<<: *small, {app
     assert_eq!(snapshots(user).len(), 2 * 3);
     user.is_refused(&format!("update shop-app --rollback --with-data --arbiter {}", arbiter(user)), "compose rollback");
     user.is_refused("compose rollback --volume typo", "no volume \"typo\"");
-    assert!(user.gets("compose rollback --dry-run --volume shared").0.contains("volume shared: goes back"));
-    assert!(user.gets("compose rollback --dry-run --skip-volume v").0.contains("volume shop_v: stays as it is"));
+    assert!(user.gets("compose rollback --dry-run --volume shared").0.contains("restore volume shared\n"));
+    assert!(user.gets("compose rollback --dry-run").0.contains("restore volume shop_v\n"));
+    assert!(!user.gets("compose rollback --dry-run --skip-volume v").0.contains("shop_v"));
     assert_eq!(state(), "2 v2 new new new");
 
     let (printed, said) = user.gets("compose rollback");
@@ -186,7 +187,7 @@ fn snapshot_of(user: &User, words: &str) -> String {
 fn goes_back_to(user: &User, snapshot: &str) {
     let printed = user.gets("compose rollback --dry-run").0;
     assert!(
-        printed.starts_with(&format!("shop: going back to the snapshot {snapshot} of 20")),
+        printed.starts_with(&format!("restore project shop\n    from the snapshot {snapshot} of 20")),
         "{snapshot}: {printed}"
     );
 }
@@ -264,7 +265,7 @@ fn a_pod_goes_back_to_before_a_tool_a_revert_and_a_late_start() {
     user.write(".env", "DB=2");
     user.gets("compose up -d");
     goes_back_to(user, &first);
-    assert!(user.gets("compose rollback --dry-run").0.contains("shop-app: `app` will run app:1\n"));
+    assert!(user.gets("compose rollback --dry-run").0.contains("service app\n    with the image app:1\n"));
 
     // After these, the default moves on. But the way back to the first images stays.
     for (number, command) in [(1, "restart"), (2, "start"), (3, "up -d --no-recreate")] {

@@ -17,8 +17,9 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use chrono::{DateTime, Local};
 use futures_util::future::try_join_all;
+use lockstep_cluster::local_system::interruptible::until_signal;
+use lockstep_cluster::state::View;
 use lockstep_hypervisor::output::print;
-use lockstep_hypervisor::process::signalled;
 use lockstep_operations::orders::Managed;
 use lockstep_operations::protect::saved;
 use lockstep_operations::volumes::{least_used, staged_name, unreachable, wait_for_chain};
@@ -30,7 +31,10 @@ pub use self::order::start;
 pub use self::records::{check, install};
 use crate::snapshots::{Kind, Owner, Pin, Settings, Snapshot, Snapshots};
 
-/// A rollback that has not changed anything yet.
+/// The context of an error before the data and the settings are back.
+pub const INCOMPLETE: &str = "the rollback is not complete, and the same command repeats it";
+
+/// The way back to one snapshot.
 pub struct Rollback {
     managed: Managed,
     snapshots: Snapshots,
@@ -41,6 +45,8 @@ pub struct Rollback {
     pub volumes: BTreeSet<String>,
     /// Names the other snapshots that the user may mean.
     alternatives: Vec<String>,
+    /// Set while copies may exist.
+    transfer: Option<Transfer>,
 }
 
 /// Says that `update --rollback` leaves the data alone, and what does not.
@@ -122,7 +128,7 @@ impl Rollback {
         };
         let (settings, volumes) = (snapshots.settings(&snapshot).await?, snapshot.volumes.keys().cloned().collect());
         let alternatives = if name.is_none() { alternatives(&all, &snapshot) } else { Vec::new() };
-        Ok(Rollback { managed, snapshots, snapshot, settings, volumes, alternatives })
+        Ok(Rollback { managed, snapshots, snapshot, settings, volumes, alternatives, transfer: None })
     }
 
     /// The rollback of a VM outside of a project. It may have been removed.
@@ -148,39 +154,33 @@ impl Rollback {
         Ok(())
     }
 
-    /// Says which moment and which images it returns to, and what changes. Fails if that cannot be done.
-    pub async fn announce(&self) -> anyhow::Result<()> {
+    /// The snapshot's name and moment.
+    pub fn describe(&self) -> String {
+        describe(&self.snapshot)
+    }
+
+    /// The volumes that the owner has now or had then, and those that go back.
+    fn all_volumes(&self, view: &View) -> anyhow::Result<BTreeSet<String>> {
+        let present =
+            self.snapshot.owner.vms(view)?.into_iter().flat_map(|(_, vm)| &vm.spec).flat_map(|spec| spec.is.volumes());
+        Ok(present.chain(self.settings.volumes()).chain(self.volumes.iter().cloned()).collect())
+    }
+
+    /// Prints its warnings, and fails if it cannot be done.
+    pub async fn check(&self) -> anyhow::Result<()> {
         let (view, Snapshot { owner, name, .. }) = (self.managed.view()?, &self.snapshot);
-        print(&format!("{}: going back to the snapshot {}\n", owner.name(), describe(&self.snapshot)))?;
         self.snapshot.warning().iter().for_each(|warning| note!("warning: {warning}"));
         self.alternatives.iter().for_each(|alternative| note!("{alternative}"));
-        print(&String::from_iter(self.settings.vms.iter().map(|(vm, then)| images(vm, &then.spec))))?;
-        let mut present = self.settings.volumes();
-        for (vm, state) in owner.vms(&view)? {
-            let Some(now) = &state.spec else { continue };
-            present.extend(now.is.volumes());
-            match self.settings.vms.get(vm) {
-                Some(then) => _ = update::print_changes(vm, &saved::portable(&now.is), &saved::portable(&then.spec))?,
-                None => print(&format!("{vm}: is to be removed\n"))?,
-            }
-        }
-        for vm in self.settings.vms.keys().filter(|vm| !view.vms.contains_key(*vm)) {
-            print(&format!("{vm}: is to be created\n"))?;
-        }
         let newest = self.snapshots.known().newest();
-        for volume in &present | &self.volumes {
-            if self.volumes.contains(&volume) {
-                let is_there = self.snapshot.find(&newest.catalogue, &volume).is_some();
-                ensure!(is_there, "`{volume}@{name}` was deleted. To go back without it, add --skip-volume {volume}");
-                print(&format!("volume {volume}: goes back\n"))?;
-            } else if newest.catalogue.volumes.contains_key(&volume) {
-                print(&format!("volume {volume}: stays as it is\n"))?;
-            } else {
-                ensure!(
-                    !self.settings.volumes().contains(&volume),
-                    "the volume `{volume}` was deleted. Create an empty one first (lockstep volume create {volume})"
-                );
-            }
+        for volume in &self.volumes {
+            let is_there = self.snapshot.find(&newest.catalogue, volume).is_some();
+            ensure!(is_there, "`{volume}@{name}` was deleted. To go back without it, add --skip-volume {volume}");
+        }
+        for volume in self.settings.volumes().difference(&self.volumes) {
+            ensure!(
+                newest.catalogue.volumes.contains_key(volume),
+                "the volume `{volume}` was deleted. Create an empty one first (lockstep volume create {volume})"
+            );
         }
         let others = records::others(&view, owner, &self.settings, &self.volumes)?;
         for (vm, then) in &self.settings.vms {
@@ -190,23 +190,41 @@ impl Rollback {
         Ok(())
     }
 
+    /// Says which moment and which images it returns to, and what changes.
+    pub fn announce(&self) -> anyhow::Result<()> {
+        let (view, owner) = (self.managed.view()?, &self.snapshot.owner);
+        print(&format!("{}: going back to the snapshot {}\n", owner.name(), self.describe()))?;
+        print(&String::from_iter(self.settings.vms.iter().map(|(vm, then)| images(vm, &then.spec))))?;
+        for (vm, state) in owner.vms(&view)? {
+            let Some(now) = &state.spec else { continue };
+            match self.settings.vms.get(vm) {
+                Some(then) => _ = update::print_changes(vm, &saved::portable(&now.is), &saved::portable(&then.spec))?,
+                None => print(&format!("{vm}: is to be removed\n"))?,
+            }
+        }
+        for vm in self.settings.vms.keys().filter(|vm| !view.vms.contains_key(*vm)) {
+            print(&format!("{vm}: is to be created\n"))?;
+        }
+        for volume in self.all_volumes(&view)? {
+            if self.volumes.contains(&volume) {
+                print(&format!("volume {volume}: goes back\n"))?;
+            } else if self.snapshots.known().newest().catalogue.volumes.contains_key(&volume) {
+                print(&format!("volume {volume}: stays as it is\n"))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Carries it out. Programs have `grace` to end, or else their usual time. Unless it `waits`, the VMs are only
     /// ordered to boot.
     pub async fn run(&mut self, grace: Option<Duration>, waits: bool) -> anyhow::Result<()> {
-        // The copies take space, and the snapshot must not give way to them.
-        self.snapshots.change(&self.snapshot.name, |it| it.pin = Some(Pin::of_this_process())).await?;
-        let transfer = Transfer::begin(self.snapshots.known().clone()).await;
-        let replaced = tokio::select! {
-            _ = signalled() => Err(anyhow!("interrupted")),
-            replaced = Box::pin(self.replace(&transfer, grace)) => replaced,
+        let replace = async {
+            self.stage().await?;
+            self.replace(grace).await
         };
-        let clean_up = async {
-            transfer.end().await?;
-            self.discard_copies().await?;
-            self.snapshots.change(&self.snapshot.name, |it| it.pin = None).await
-        };
-        clean_up.await.unwrap_or_else(|error| note!("warning: {error:#}"));
-        replaced.context("the rollback is not complete, and the same command repeats it")?;
+        let replaced = until_signal(Box::pin(replace)).await;
+        self.clean_up().await;
+        replaced.context(INCOMPLETE)?;
         if waits {
             return start(&self.managed, &self.settings).await;
         }
@@ -230,7 +248,8 @@ impl Rollback {
     }
 
     /// Copies a volume of the snapshot to the nodes that have it, if they all answer.
-    async fn copy(&self, transfer: &Transfer, volume: &str) -> anyhow::Result<()> {
+    async fn copy(&self, volume: &str) -> anyhow::Result<()> {
+        let transfer = self.transfer.as_ref().context("the transfer has ended")?;
         let (newest, staged) = (self.snapshots.known().newest(), staged_name(volume));
         let (catalogue, silent) = (&newest.catalogue, unreachable(&newest.catalogue).await);
         let own = self.snapshot.volumes[volume].record(catalogue).map(|it| it.nodes.clone());
@@ -240,14 +259,38 @@ impl Rollback {
         Ok(())
     }
 
-    async fn replace(&mut self, transfer: &Transfer, grace: Option<Duration>) -> anyhow::Result<()> {
+    /// Each copy's name, with the name that it is to get.
+    fn staged(&self) -> Vec<(String, String)> {
+        self.volumes.iter().map(|volume| (staged_name(volume), volume.clone())).collect()
+    }
+
+    /// Copies the snapshot's volumes while the VMs run. [`clean_up`](Self::clean_up) must follow in any case.
+    pub async fn stage(&mut self) -> anyhow::Result<()> {
+        self.transfer = Some(Transfer::begin(self.snapshots.known().clone()).await);
+        // The copies take space, and the snapshot must not give way to them.
+        self.snapshots.change(&self.snapshot.name, |it| it.pin = Some(Pin::of_this_process())).await?;
         // A command that was killed may have left some.
         self.discard_copies().await?;
         for volume in &self.volumes {
-            self.copy(transfer, volume).await.with_context(|| format!("cannot copy the volume `{volume}`"))?;
+            self.copy(volume).await.with_context(|| format!("cannot copy the volume `{volume}`"))?;
         }
-        let staged = Vec::from_iter(self.volumes.iter().map(|volume| (staged_name(volume), volume.clone())));
-        try_join_all(staged.iter().map(|(copy, _)| wait_for_chain(self.snapshots.known(), copy))).await?;
+        try_join_all(self.staged().iter().map(|(copy, _)| wait_for_chain(self.snapshots.known(), copy))).await.map(drop)
+    }
+
+    /// Deletes the copies that were not put in place, and lets the snapshot expire again.
+    pub async fn clean_up(&mut self) {
+        let Some(transfer) = self.transfer.take() else { return };
+        let clean_up = async {
+            transfer.end().await?;
+            self.discard_copies().await?;
+            self.snapshots.change(&self.snapshot.name, |it| it.pin = None).await
+        };
+        clean_up.await.unwrap_or_else(|error| note!("warning: {error:#}"));
+    }
+
+    /// Stops the VMs, and puts the staged copies and the saved settings in place.
+    pub async fn replace(&mut self, grace: Option<Duration>) -> anyhow::Result<()> {
+        let staged = self.staged();
         let (owner, sessions) = (&self.snapshot.owner, self.managed.writer.sessions.clone());
         self.managed.renewed().await?;
         let newer = Settings::capture(&sessions, &*self.managed.view()?, owner).await?;

@@ -103,6 +103,12 @@ impl Change {
         row
     }
 
+    /// Whether the cluster has this very schedule already.
+    pub async fn is_stored(&self, sessions: &Arc<Sessions>) -> anyhow::Result<bool> {
+        let before = table(sessions).read().await?.remove(&key(&self.owner));
+        Ok(before.clone().is_some_and(|stored| self.row(before, calendar::now()) == stored))
+    }
+
     /// Stores it, and tells the user if it differs, and whether new credentials work.
     pub async fn store(&self, sessions: &Arc<Sessions>) -> anyhow::Result<()> {
         let (table, key, now) = (table(sessions), key(&self.owner), calendar::now());
@@ -158,6 +164,11 @@ impl Row {
             (timing.to_key(), self.repository.as_ref().map_or("the cluster".into(), Repository::shown));
         format!("{} gets snapshots {word} {value} ({}), of which {place} keeps {keep}", self.owner, zone.name)
     }
+}
+
+/// Whether this owner has a schedule.
+pub async fn exists(sessions: &Arc<Sessions>, owner: &Owner) -> anyhow::Result<bool> {
+    Ok(table(sessions).read().await?.contains_key(&key(owner)))
 }
 
 /// Removes a schedule with its credentials, if there is one. Its snapshots stay.

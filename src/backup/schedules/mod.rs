@@ -14,5 +14,5 @@ pub mod checks;
 pub mod record;
 mod repository;
 
-pub use self::change::{Change, Omitted, check_disk, remove};
+pub use self::change::{Change, Omitted, check_disk, exists, remove};
 pub use self::repository::Repository;

@@ -242,6 +242,11 @@ impl ProjectLock {
         self.loss()
     }
 
+    /// Fails if the lock is known to be lost. It asks nobody, so it also works without a majority.
+    pub fn check_kept(&self) -> anyhow::Result<()> {
+        self.kept.has_changed().map(drop).map_err(|_| self.loss())
+    }
+
     /// Asks a majority whether this command still has the lock. After a suspension, [`lost`](Self::lost) may be late.
     pub async fn confirm(&self) -> anyhow::Result<()> {
         let own = self.claim.ask(|session| async move { self.claim.read_own(&session).await }).await?;

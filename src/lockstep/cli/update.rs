@@ -83,7 +83,8 @@ pub fn run(args: UpdateArgs) -> anyhow::Result<ExitCode> {
         if with_data {
             let mut rollback = Rollback::of_vm(managed, vm, snapshot.as_deref()).await?;
             skip_volume.iter().try_for_each(|volume| rollback.skip(volume))?;
-            rollback.announce().await?;
+            rollback.check().await?;
+            rollback.announce()?;
             return rollback.run(Some(grace), !change.no_wait).await.map(|()| ExitCode::SUCCESS);
         }
         let safeguard = if rollback {

@@ -1,5 +1,6 @@
 //! Runs `docker compose` for a project. It prints what it always does.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitStatus, Stdio};
@@ -45,6 +46,15 @@ pub async fn run(project: &Project, words: Vec<String>, services: &[String]) -> 
         command.env("COMPOSE_IGNORE_ORPHANS", "true").env("COMPOSE_REMOVE_ORPHANS", "false");
     }
     judge(&words, services, command.args(&words).arg("--").args(services).stdin(Stdio::null()).status().await)
+}
+
+/// For each service, the hash by which Docker Compose tells whether a container has its settings.
+pub async fn config_hashes(project: &Project) -> anyhow::Result<BTreeMap<String, String>> {
+    let mut command = tokio::process::Command::from(compose(project));
+    let output = command.args(["config", "--hash=*"]).stdin(Stdio::null()).output().await?;
+    ensure!(output.status.success(), "`docker compose config`: {}", String::from_utf8_lossy(&output.stderr).trim());
+    let lines = String::from_utf8(output.stdout)?;
+    Ok(lines.lines().filter_map(|line| line.split_once(' ')).map(|(name, hash)| (name.into(), hash.into())).collect())
 }
 
 /// Pulls the images of those `services` in Docker that are not built, or builds the others. `words`: the subcommand.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use lockstep_cluster::local_system::interruptible::on_a_thread;
 use lockstep_cluster::local_system::invocation::COMPOSE;
 use lockstep_compose::Condition;
@@ -17,7 +17,7 @@ use super::{command, quoted};
 use crate::listing::{Listed, State};
 use crate::processes::Process;
 use crate::used_images::UsedImage;
-use crate::{Down, Stack, awaited_text};
+use crate::{Stack, awaited_text};
 
 /// The time between two polls at containers. Each starts two processes.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -205,26 +205,19 @@ impl Stack<'_> {
         Ok(containers.into_iter().map(used).collect())
     }
 
-    /// The named volumes of these services that belong to the project.
-    pub(super) fn volumes_in_docker(&self, services: &[String]) -> BTreeSet<String> {
-        let whole = self.project.whole();
-        let mounts = services.iter().filter_map(|service| whole.services.get(service)).flat_map(|it| &it.volumes);
-        let volumes = mounts.filter_map(|mount| whole.volumes.get(&mount.volume));
-        volumes.filter(|it| !it.is_external && it.host_directory.is_none()).map(|it| it.name.clone()).collect()
-    }
-
-    /// What `docker compose down` does, for these services only. That would also take the stopped containers and the
-    /// volumes of services that have moved in, which are their way back.
-    pub(super) async fn remove_containers(&self, services: &[String], options: &Down) -> anyhow::Result<()> {
-        let project = self.project;
-        command::run(project, [vec!["stop".into()], command::timeout(options.grace)].concat(), services).await?;
-        command::run(project, command::words("rm --force", &[("--volumes", options.deletes_volumes)]), services)
-            .await?;
-        let volumes = if options.deletes_volumes { self.volumes_in_docker(services) } else { BTreeSet::new() };
+    /// What `docker compose down` does after the stop, for these services and `volumes` only. That would also take the
+    /// stopped containers and the volumes of services that have moved in, which are their way back.
+    pub(crate) async fn clear_containers(
+        &self,
+        services: &[String],
+        volumes: Option<BTreeSet<String>>,
+        grace: Option<Duration>,
+    ) -> anyhow::Result<()> {
+        let (project, deletes_volumes, volumes) = (self.project, volumes.is_some(), volumes.unwrap_or_default());
+        command::run(project, command::words("rm --force", &[("--volumes", deletes_volumes)]), services).await?;
         // `docker compose run` creates empty ones for protected dependencies.
-        let stray =
-            BTreeSet::from_iter(project.volumes.values().filter(|_| options.deletes_volumes).map(|it| it.name.clone()));
-        let (name, grace, services) = (project.name.clone(), options.grace, services.to_vec());
+        let stray = BTreeSet::from_iter(project.volumes.values().filter(|_| deletes_volumes).map(|it| it.name.clone()));
+        let (name, services) = (project.name.clone(), services.to_vec());
         self.ask_docker(move |engine| {
             remove(engine, &name, &services, grace)?;
             let is_meant =
@@ -251,27 +244,18 @@ impl Stack<'_> {
         .await
     }
 
-    /// Removes the containers of services that the files no longer have, if that `is_asked_for`. Otherwise it warns.
+    /// Removes the containers of services that the files no longer have.
     pub(crate) async fn remove_orphan_containers(
         &self,
-        is_asked_for: bool,
+        orphans: Vec<String>,
         grace: Option<Duration>,
     ) -> anyhow::Result<()> {
-        let is_orphan = |service: &String| self.is_left_out(service) && !self.project.disabled.contains(service);
-        let orphans = Vec::from_iter(self.recorded_in_docker().await?.into_keys().filter(is_orphan));
-        if orphans.is_empty() {
-            return Ok(());
-        } else if !is_asked_for {
-            note!("warning: the files no longer have {} in Docker: --remove-orphans removes that", quoted(&orphans));
-            return Ok(());
-        }
         let project = self.project.name.clone();
-        self.ask_docker(move |engine| remove(engine, &project, &orphans, grace)).await?;
-        self.forget_in_docker(is_orphan).await
+        self.ask_docker(move |engine| remove(engine, &project, &orphans, grace)).await
     }
 
     /// Removes the project's networks that no container needs any more, whether it runs or not.
-    pub(super) async fn remove_docker_networks(&self) -> anyhow::Result<()> {
+    pub(crate) async fn remove_docker_networks(&self) -> anyhow::Result<()> {
         let name = self.project.name.clone();
         self.ask_docker(move |engine| {
             let containers = engine.containers()?;
@@ -284,17 +268,5 @@ impl Stack<'_> {
             Ok(())
         })
         .await
-    }
-
-    /// Fails unless each of these services has a container.
-    pub(super) async fn check_containers(&self, services: &[String]) -> anyhow::Result<()> {
-        let all = self.containers(services).await?;
-        for service in services {
-            ensure!(
-                all.iter().any(|it| it.0 == *service),
-                "`{service}` has no container yet: {COMPOSE} up -d {service}"
-            );
-        }
-        Ok(())
     }
 }

@@ -79,11 +79,6 @@ impl LifeCycle for Alone<'_> {
         self.stack.stop_vm(self.vm, grace).await
     }
 
-    async fn require_boot(&self, _: Duration) -> anyhow::Result<()> {
-        // Every start does.
-        Ok(())
-    }
-
     async fn stop(&self, _: &str, grace: Duration, _: &[&String]) -> anyhow::Result<()> {
         self.stack.keep_down(self.vm, grace).await
     }

@@ -133,10 +133,6 @@ impl LifeCycle for InPod<'_> {
         Ok(())
     }
 
-    async fn require_boot(&self, grace: Duration) -> anyhow::Result<()> {
-        self.stack.keep_down(self.vm, grace).await
-    }
-
     async fn stop(&self, service: &str, mut grace: Duration, all: &[&String]) -> anyhow::Result<()> {
         let (stack, vm) = (self.stack, self.vm);
         let is_whole = self.containers.iter().all(|container| all.contains(&&container.name));

@@ -3,36 +3,25 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, bail, ensure};
-use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::local_system::invocation::COMPOSE;
 use lockstep_compose::Project;
 use lockstep_docker::client::Engine;
-use lockstep_hypervisor::process::runtime;
-use lockstep_operations::lone;
+use lockstep_os::task::Runtime;
 use lockstep_service::images::Images;
 use lockstep_service::names::group_of;
+use lockstep_service::settings::check::check;
 
-use super::arrival::Arrival;
-use super::departure::{depart_in_part, is_only_of};
+use super::arrival::Inbound;
+use super::containers;
+use super::departure::{Outbound, is_only_of};
 use super::record::{Move, Phase};
 use super::session::Session;
 use crate::engines::selection::Selection;
 use crate::engines::{Recorded, quoted};
 use crate::inventory::Inventory;
+use crate::options::{FromDocker, Up};
 use crate::origin::is_blank;
-use crate::up::{Plan, Up};
 use crate::{FirstUp, Stack};
-
-/// What an `up` does about data that Docker has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FromDocker {
-    /// `up` moves the data of services whose engine has changed, and refuses to start without others.
-    Changed,
-    /// `--from-docker`.
-    All,
-    /// `--fresh`.
-    Nothing,
-}
 
 /// The services whose engine has changed.
 #[derive(Default)]
@@ -43,18 +32,59 @@ struct Changes {
     starting: BTreeSet<String>,
 }
 
-/// The moves of one `up`.
-pub struct Moves<'a> {
-    project: &'a Project,
-    arbiter: Option<&'a ArbiterUri>,
-    changes: Changes,
-    arrival: Option<Arrival<'a>>,
-    grace: Option<std::time::Duration>,
+/// The moves of one command.
+#[derive(Default)]
+pub(crate) struct Moving {
+    session: Option<Session>,
+    /// The services that move out.
+    pub leaving: BTreeSet<String>,
+    /// The services that only start here: Docker has nothing of them, or that is to be ignored.
+    pub starting: BTreeSet<String>,
+    /// Whether the command ends a move in. If the data have moved already, it has no `inbound`.
+    pub completes_arrival: bool,
+    pub inbound: Option<Inbound>,
+    pub outbound: Option<Outbound>,
+}
+
+/// Fails if there are services that the files leave to Docker, although lockstep has their current data.
+pub(crate) fn check_none_leaves(leaving: &BTreeSet<String>) -> anyhow::Result<()> {
+    ensure!(
+        leaving.is_empty(),
+        "lockstep still has the data of {}, which the files leave to Docker. This moves them: {COMPOSE} up -d",
+        quoted(leaving)
+    );
+    Ok(())
+}
+
+/// The protected `services` whose current data are still Docker's, each with its engine's host.
+fn awaiting_arrival<'n>(
+    recorded: &Recorded,
+    record: Option<&Move>,
+    services: impl IntoIterator<Item = &'n String>,
+) -> Recorded {
+    let has_arrived = |service: &String| record.is_some_and(|it| it.has_arrived() && it.services.contains(service));
+    let awaited = services.into_iter().filter(|service| !has_arrived(service));
+    awaited.filter_map(|service| Some((service.clone(), recorded.get(service)?.clone()))).collect()
+}
+
+/// Fails if one of these services would start without the data that it had in Docker.
+pub(crate) fn check_have_arrived<'n>(
+    recorded: &Recorded,
+    record: Option<&Move>,
+    services: impl IntoIterator<Item = &'n String>,
+) -> anyhow::Result<()> {
+    let awaited = awaiting_arrival(recorded, record, services);
+    ensure!(
+        awaited.is_empty(),
+        "Docker still has the data of {}. This moves them: {COMPOSE} up -d",
+        quoted(awaited.keys())
+    );
+    Ok(())
 }
 
 impl Stack<'_> {
     /// The `services` that the files leave to Docker, although lockstep has their current data.
-    pub(super) async fn leaving(&self, services: &[String]) -> anyhow::Result<BTreeSet<String>> {
+    pub(crate) async fn leaving(&self, services: &[String]) -> anyhow::Result<BTreeSet<String>> {
         if services.is_empty() {
             return Ok(BTreeSet::new());
         }
@@ -78,45 +108,9 @@ impl Stack<'_> {
         Ok(leaving)
     }
 
-    /// Fails if Docker would start one of these services on data that are older than lockstep's.
-    pub(crate) async fn check_engines_are_current(&self, services: &[String]) -> anyhow::Result<()> {
-        let leaving = self.leaving(services).await?;
-        ensure!(
-            leaving.is_empty(),
-            "lockstep still has the data of {}, which the files leave to Docker. This moves them: {COMPOSE} up -d",
-            quoted(&leaving)
-        );
-        Ok(())
-    }
-
-    /// The protected `services` whose current data are still Docker's, each with its engine's host.
-    async fn awaiting_arrival<'n>(&self, services: impl IntoIterator<Item = &'n String>) -> anyhow::Result<Recorded> {
-        let (services, mut recorded) = (BTreeSet::from_iter(services), self.recorded_in_docker().await?);
-        recorded.retain(|service, _| services.contains(service));
-        if !recorded.is_empty() {
-            let arrived = self.own_move().await?.filter(Move::has_arrived).map(|record| record.services);
-            recorded.retain(|service, _| !arrived.as_ref().is_some_and(|arrived| arrived.contains(service)));
-        }
-        Ok(recorded)
-    }
-
-    /// Fails if one of these services would start without the data that it had in Docker.
-    pub(crate) async fn check_have_arrived<'n>(
-        &self,
-        services: impl IntoIterator<Item = &'n String>,
-    ) -> anyhow::Result<()> {
-        let awaited = self.awaiting_arrival(services).await?;
-        ensure!(
-            awaited.is_empty(),
-            "Docker still has the data of {}. This moves them: {COMPOSE} up -d",
-            quoted(awaited.keys())
-        );
-        Ok(())
-    }
-
     /// The `services` whose engine was Docker. Fails unless that engine is this computer's, and answers.
     async fn changed_engines(&self, services: &BTreeSet<String>) -> anyhow::Result<BTreeSet<String>> {
-        let awaited = self.awaiting_arrival(services).await?;
+        let awaited = awaiting_arrival(&self.recorded_in_docker().await?, self.own_move().await?.as_ref(), services);
         let Some((service, host)) = awaited.first_key_value() else { return Ok(BTreeSet::new()) };
         let refusal = |service: &str, host: &str| {
             format!(
@@ -159,6 +153,45 @@ impl Stack<'_> {
         }
         Ok(Changes { leaving, arriving, starting })
     }
+
+    /// The services that move in: those whose engine has `changed`, or else all of which Docker has the current data.
+    /// Fails if Docker runs one that lockstep has for another reason.
+    async fn arriving(
+        &self,
+        session: &Session,
+        changed: Option<BTreeSet<String>>,
+        first: &FirstUp<'_>,
+    ) -> anyhow::Result<BTreeSet<String>> {
+        let (project, name, record) = (self.project, &self.project.name, self.own_move().await?);
+        let mut arriving = match &record {
+            Some(record @ Move { phase: Phase::Left { .. }, .. }) => return Err(record.unfinished_departure(name)),
+            Some(record) if !record.has_arrived() => {
+                record.check_engine(&session.info.name).map(|()| record.services.clone())?
+            }
+            Some(_) | None => BTreeSet::new(),
+        };
+        let mut vms = self.vms(&[])?;
+        let (_, arrived) = Move::before_arrival(record, !vms.is_empty(), &Inventory::take(self).await?.catalogue);
+        vms.retain(|(_, service)| !arriving.contains(service));
+        arriving.retain(|service| project.services.contains_key(service));
+        let has_moved = |service: &String| arrived.as_ref().is_some_and(|it| it.services.contains(service));
+        match changed {
+            Some(changed) => arriving.extend(changed),
+            None if arrived.is_none() && vms.is_empty() && self.recorded_in_docker().await?.is_empty() => {
+                arriving.extend(project.services.keys().cloned());
+            }
+            None => {
+                arriving.extend(first.known_to_docker().into_iter().filter(|service| !has_moved(service)));
+                let own = Vec::from_iter(vms.into_iter().map(|(_, service)| service).filter(|it| !has_moved(it)));
+                let is_rival = self.containers(&own).await?.iter().any(|(_, container)| container.state.running);
+                ensure!(
+                    !is_rival && (arrived.is_some() || !arriving.is_empty() || own.is_empty()),
+                    "lockstep has `{name}` already, with other data. First run: {COMPOSE} down"
+                );
+            }
+        }
+        Ok(arriving)
+    }
 }
 
 /// Refuses the options that contradict a move, which keeps the images and the data.
@@ -178,62 +211,64 @@ fn check_options(moving: &BTreeSet<String>, options: &Up, images: &Images) -> an
     }
 }
 
-impl<'a> Moves<'a> {
-    /// Finds and checks them, and takes the images that move in. It changes the `options` to those of the plan that is to
-    /// follow.
-    pub fn prepare(
-        project: &'a Project,
-        arbiter: Option<&'a ArbiterUri>,
-        from_docker: FromDocker,
-        options: &mut Up,
+impl Moving {
+    /// Finds and checks the moves of an `up`, and takes the images that move in. It blocks. Without a `stack`, this machine
+    /// has never run a project.
+    pub fn of_up(
+        project: &Project,
+        stack: Option<&Stack<'_>>,
+        runtime: &Runtime,
+        options: &Up,
         images: &mut Images,
     ) -> anyhow::Result<Self> {
         let wanted = Selection::of(project, &options.services, !options.skips_dependencies)?;
-        let mut first = FirstUp::find(project, arbiter, &options.services, !options.skips_dependencies)?;
+        let mut first =
+            FirstUp::find(project, stack.map(Stack::arbiter), &options.services, !options.skips_dependencies)?;
         first.warnings().iter().for_each(|warning| note!("warning: {warning}"));
-        let changes = match arbiter.is_some() || lone::is_used() {
-            true => runtime()?
-                .block_on(async { Stack::open(project, arbiter).await?.changes(&wanted, &first, from_docker).await })?,
-            false => Changes::default(),
-        };
-        let Changes { leaving, arriving, .. } = &changes;
-        check_options(&leaving.union(arriving).cloned().collect(), options, images)?;
-        let arrival = match from_docker {
-            FromDocker::All => Some(Arrival::prepare(project, arbiter, None, &first, options, images)?),
-            FromDocker::Nothing => None,
-            FromDocker::Changed => {
-                first.leave_out(arriving);
-                first.respect_docker(images)?;
-                let prepare = || Arrival::prepare(project, arbiter, Some(arriving.clone()), &first, options, images);
-                (!arriving.is_empty()).then(prepare).transpose()?
-            }
-        };
-        Ok(Moves { project, arbiter, changes, arrival, grace: options.grace })
+        let changes = stack.map(|stack| runtime.block_on(stack.changes(&wanted, &first, options.from_docker)));
+        let Changes { leaving, arriving, starting } = changes.transpose()?.unwrap_or_default();
+        check_options(&(&leaving | &arriving), options, images)?;
+        if options.from_docker == FromDocker::Changed {
+            first.leave_out(&arriving);
+            first.respect_docker(images)?;
+        }
+        let completes_arrival = options.from_docker == FromDocker::All || !arriving.is_empty();
+        let mut moving = Moving { leaving, starting, completes_arrival, ..Moving::default() };
+        if !completes_arrival {
+            let session = (!moving.leaving.is_empty()).then(|| Session::open(project.whole())).transpose()?;
+            return Ok(Moving { session, ..moving });
+        }
+        ensure!(
+            !project.services.is_empty() || project.in_docker.services.is_empty(),
+            "all services of `{}` have `engine: docker`, so nothing moves. Give some `engine: lockstep`",
+            project.name
+        );
+        check(project, project.services.values())?;
+        let session = &*moving.session.insert(Session::open(project)?);
+        let changed = (options.from_docker != FromDocker::All).then_some(arriving);
+        let arriving = runtime.block_on(stack.context("a move needs a cluster")?.arriving(session, changed, &first))?;
+        images.keep_moved(project);
+        if options.from_docker == FromDocker::All {
+            let staying =
+                project.only(&project.services.keys().filter(|it| !arriving.contains(*it)).cloned().collect());
+            containers::check_stopped(project, &containers::of_services(&staying, &session.engine.containers()?)?)?;
+        } else {
+            note!("moving {} from Docker, as the files ask", quoted(&arriving));
+        }
+        if arriving.is_empty() {
+            note!("`{}` has moved from Docker already, so nothing is copied", project.name);
+        } else {
+            moving.inbound = Some(Inbound::search(project.only(&arriving), session, &options.data_from, images)?);
+        }
+        Ok(moving)
     }
 
-    /// Moves the services out that leave. `images` are this computer's. Returns what is to carry out the plan, if any
-    /// service moves in.
-    pub async fn depart(self, plan: &mut Plan<'a>, images: Images) -> anyhow::Result<Option<Arrival<'a>>> {
-        let Changes { leaving, starting, .. } = &self.changes;
-        if !starting.is_empty() {
-            Stack::open(self.project, self.arbiter)
-                .await?
-                .forget_in_docker(|service| starting.contains(service))
-                .await?;
-        }
-        if !leaving.is_empty() {
-            plan.check_links(&Stack::open(self.project, self.arbiter).await?).await?;
-            let part = self.project.only_in_docker(leaving);
-            let own;
-            let session = match &self.arrival {
-                Some(arrival) => arrival.session(),
-                None => {
-                    own = Session::open(&part)?;
-                    &own
-                }
-            };
-            depart_in_part(&part, self.arbiter, session, self.grace, images).await?;
-        }
-        Ok(self.arrival)
+    /// For `down --to-docker`. It blocks.
+    pub fn out_of(project: &Project) -> anyhow::Result<Self> {
+        Ok(Moving { session: Some(Session::open(project.whole())?), ..Moving::default() })
+    }
+
+    pub fn session(&self) -> anyhow::Result<&Session> {
+        self.session.as_ref().context("this command moves nothing")
     }
 }

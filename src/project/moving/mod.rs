@@ -10,8 +10,7 @@
 //! | `session` | what both directions begin with |
 //! | `sources`, `inflow` | find and copy the data that move in |
 //! | `outflow`, `room` | copy those that move out, and check that they fit |
-//! | `undo` | takes back a move in which no service has run, or abandons it |
-//! | `arrival`, `departure` | the steps of `up --from-docker` and of `down --to-docker` |
+//! | `arrival`, `departure` | what the steps of `up --from-docker` and of `down --to-docker` do in Docker |
 //! | `changes` | which services an `up` moves, in either direction |
 
 mod arrival;
@@ -27,9 +26,10 @@ mod record;
 mod room;
 mod session;
 mod sources;
-mod undo;
 
-pub use arrival::Arrival;
-pub use changes::{FromDocker, Moves};
+pub(crate) use arrival::Inbound;
+pub(crate) use changes::{Moving, check_have_arrived, check_none_leaves};
+pub(crate) use containers::{Parked, print_restoring_commands};
 pub use courier::serve as serve_as_courier;
-pub use departure::to_docker;
+pub(crate) use departure::{Outbound, is_only_of, release, resume};
+pub(crate) use record::{Move, Phase};

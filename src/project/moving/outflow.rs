@@ -218,7 +218,12 @@ impl Outflow {
         }
     }
 
-    pub fn volumes(&self) -> impl Iterator<Item = &String> {
+    /// Each volume, with its place in Docker.
+    pub fn places(&self) -> BTreeMap<String, String> {
+        self.layouts.iter().map(|(volume, layout)| (volume.clone(), layout.root.to_string())).collect()
+    }
+
+    fn volumes(&self) -> impl Iterator<Item = &String> {
         self.layouts.keys()
     }
 

@@ -57,6 +57,57 @@ impl Move {
         matches!(self.phase, Phase::Starting | Phase::Moved)
     }
 
+    /// The record for a project that has come to lockstep without a move.
+    pub(crate) fn moved(engine: &str) -> Self {
+        let (services, containers, volumes, aside, others) = Default::default();
+        Move { phase: Phase::Moved, engine: engine.into(), services, containers, volumes, aside, others }
+    }
+
+    /// What a new move in finds in the project's `record`: an attempt that it replaces, and what earlier moves have
+    /// brought in. A move of which lockstep has neither VMs nor volumes left counts as such an attempt.
+    pub(crate) fn before_arrival(
+        record: Option<Move>,
+        has_vms: bool,
+        catalogue: &Catalogue,
+    ) -> (Option<Move>, Option<Move>) {
+        let Some(record) = record else { return (None, None) };
+        let phase = record.phase.of_next_attempt();
+        if !record.has_arrived() {
+            let others = record.others.as_deref().cloned();
+            return (Some(Move { phase, ..record }), others);
+        }
+        let record = record.joined();
+        match has_vms || record.volumes.keys().any(|volume| catalogue.volumes.contains_key(volume)) {
+            true => (None, Some(Move { phase: Phase::Moved, ..record })),
+            false => (Some(Move { phase, ..record }), None),
+        }
+    }
+
+    /// Fails unless the move has begun with the engine of this name.
+    pub(crate) fn check_engine(&self, engine: &str) -> anyhow::Result<()> {
+        ensure!(
+            self.engine == engine,
+            "a move of this project with the Docker Engine of `{}` is not finished, and this is that of `{engine}`. Go on \
+             there. {}",
+            self.engine,
+            self.last_resort()
+        );
+        Ok(())
+    }
+
+    /// Fails while Docker has the current data of an unfinished move.
+    pub(crate) fn check_finished(&self, project: &str) -> anyhow::Result<()> {
+        match self.phase {
+            Phase::Drafting | Phase::Stopping => bail!(
+                "the move of `{project}` from Docker is not finished, so Docker has its data. To go on: {COMPOSE} up -d \
+                 --from-docker. To go back: {COMPOSE} down --to-docker. {}",
+                self.last_resort()
+            ),
+            Phase::Left { .. } => Err(self.unfinished_departure(project)),
+            Phase::Starting | Phase::Moved => Ok(()),
+        }
+    }
+
     /// The advice for an unfinished move that can go neither on nor back.
     pub fn last_resort(&self) -> String {
         format!("Only if Docker on `{}` is lost: {COMPOSE} abandon-move", self.engine)
@@ -73,6 +124,13 @@ impl Move {
             self.phase == Phase::Stopping && catalogue.volumes.get(*name).is_some_and(|it| Some(it.number) == **number)
         };
         self.volumes.iter().filter(is_copy).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// The names of all volumes that it has made, and on which no service has run.
+    pub(crate) fn copies(&self, catalogue: &Catalogue) -> Vec<String> {
+        let staged =
+            self.volumes.keys().map(|name| staged_name(name)).filter(|name| catalogue.volumes.contains_key(name));
+        staged.chain(self.complete_copies(catalogue)).collect()
     }
 
     /// Merges the completed moves into this one.
@@ -102,15 +160,15 @@ impl Stack<'_> {
     }
 
     /// The moves of all projects.
-    pub(super) async fn all_moves(&self) -> anyhow::Result<BTreeMap<String, Move>> {
+    pub(crate) async fn all_moves(&self) -> anyhow::Result<BTreeMap<String, Move>> {
         self.moves().read().await
     }
 
-    pub(super) async fn own_move(&self) -> anyhow::Result<Option<Move>> {
+    pub(crate) async fn own_move(&self) -> anyhow::Result<Option<Move>> {
         Ok(self.all_moves().await?.remove(&self.project.name))
     }
 
-    pub(super) async fn record_move(&self, record: &Move) -> anyhow::Result<()> {
+    pub(crate) async fn record_move(&self, record: &Move) -> anyhow::Result<()> {
         // The services start under the host names of their containers.
         if record.phase == Phase::Starting {
             let names = || record.containers.iter().filter_map(|it| Some((it.service.clone(), it.host_name.clone()?)));
@@ -120,7 +178,7 @@ impl Stack<'_> {
     }
 
     /// When Docker has the services of this move again.
-    pub(super) async fn remove_move(&self, record: &Move) -> anyhow::Result<()> {
+    pub(crate) async fn remove_move(&self, record: &Move) -> anyhow::Result<()> {
         let forget = |all: &mut host_names::HostNames| all.retain(|service, _| !record.services.contains(service));
         host_names::change(&self.managed.writer.sessions, &self.project.name, forget).await?;
         match &record.others {
@@ -129,22 +187,16 @@ impl Stack<'_> {
         }
     }
 
-    /// Before any other boot: fails while Docker has the current data of an unfinished move, and else ends the move.
+    /// Ends a move in whose services have started.
     pub(crate) async fn settle_move(&self) -> anyhow::Result<()> {
-        let (name, Some(record)) = (&self.project.name, self.own_move().await?) else { return Ok(()) };
+        let Some(record) = self.own_move().await? else { return Ok(()) };
         match record.phase {
-            Phase::Drafting | Phase::Stopping => bail!(
-                "the move of `{name}` from Docker is not finished, so Docker has its data. To go on: {COMPOSE} up -d \
-                 --from-docker. To go back: {COMPOSE} down --to-docker. {}",
-                record.last_resort()
-            ),
-            Phase::Left { .. } => Err(record.unfinished_departure(name)),
             Phase::Starting => {
                 self.post_notices(&record).await;
                 self.forget_in_docker(|service| record.services.contains(service)).await?;
                 self.record_move(&Move { phase: Phase::Moved, ..record.joined() }).await
             }
-            Phase::Moved => Ok(()),
+            Phase::Drafting | Phase::Stopping | Phase::Moved | Phase::Left { .. } => Ok(()),
         }
     }
 
@@ -164,7 +216,6 @@ impl Stack<'_> {
     pub(crate) async fn forget_move(&self) -> anyhow::Result<()> {
         host_names::change(&self.managed.writer.sessions, &self.project.name, BTreeMap::clear).await?;
         let Some(record) = self.own_move().await? else { return Ok(()) };
-        self.discard_copies(&record).await?;
         let record = record.joined();
         let (project, own) = (self.project.name.clone(), record.clone());
         let unbarred = self.ask_docker(move |engine| {
@@ -175,13 +226,6 @@ impl Stack<'_> {
         let is_barred = !unbarred.await.is_ok_and(|count| count > 0);
         containers::print_restoring_commands(&record.containers, is_barred);
         self.remove_move(&record).await
-    }
-
-    /// Deletes the volumes that a move has made.
-    pub(super) async fn discard_copies(&self, record: &Move) -> anyhow::Result<()> {
-        let catalogue = crate::inventory::Inventory::take(self).await?.catalogue;
-        let named = record.complete_copies(&catalogue);
-        self.delete_volumes(&record.volumes.keys().map(|name| staged_name(name)).chain(named).collect()).await
     }
 }
 

@@ -10,7 +10,6 @@ use lockstep_hypervisor::files::create_private_directory;
 use lockstep_operations::volumes::data_directory;
 
 use super::courier::{Couriers, Dismissal};
-use super::record::Move;
 
 pub struct Session {
     pub engine: Engine,
@@ -39,18 +38,5 @@ impl Session {
     ) -> anyhow::Result<T> {
         let (engine, couriers) = (self.engine.clone(), self.couriers.clone());
         on_a_thread(move || work(&engine, &couriers)).await
-    }
-
-    /// Fails unless this is the engine with which a move has begun.
-    pub(crate) fn check_engine(&self, record: &Move) -> anyhow::Result<()> {
-        ensure!(
-            record.engine == self.info.name,
-            "a move of this project with the Docker Engine of `{}` is not finished, and this is that of `{}`. Go on \
-             there. {}",
-            record.engine,
-            self.info.name,
-            record.last_resort()
-        );
-        Ok(())
     }
 }

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use lockstep_cluster::records::host_names::{self, HostNames};
+use lockstep_cluster::records::host_names::HostNames;
 use lockstep_compose::{Project, Service};
 use lockstep_hypervisor::net::user::membership::Membership;
-use lockstep_operations::orders::Managed;
 use lockstep_spec::card::Card;
 use lockstep_spec::launch::host_name_of;
 
@@ -29,15 +28,8 @@ pub fn implied(project: &Project, service: &Service, kept: &HostNames) -> BTreeS
     }
 }
 
-/// Gives services the host names that their containers had in Docker. This comes before they are joined into pods.
-pub async fn keep(managed: &Managed, project: &Project, services: &mut [Settings<'_>]) -> anyhow::Result<()> {
-    let kept = host_names::read(&managed.writer.sessions, &project.name).await?;
-    services.iter_mut().for_each(|settings| settings.keep_host_name(&kept));
-    Ok(())
-}
-
 impl Settings<'_> {
-    /// Gives the service its name among the `kept` ones, unless the files give it another.
+    /// Gives the service its name among the `kept` ones, unless the files give it another. This comes before it joins a pod.
     pub fn keep_host_name(&mut self, kept: &HostNames) {
         let program = &mut self.launch.options.program;
         let Some(name) = kept.get(&self.service.name).filter(|_| program.hostname.is_none()) else { return };

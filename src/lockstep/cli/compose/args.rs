@@ -9,6 +9,7 @@ use lockstep_hypervisor::units;
 use lockstep_project::DataChoice;
 use lockstep_spec::boot::signal_number;
 
+use super::plan::PlanArgs;
 use crate::cli::args::own_cluster::default_arbiter;
 use crate::cli::args::pull::Policy;
 use crate::cli::cp::CopyArgs;
@@ -48,6 +49,9 @@ pub struct ComposeArgs {
     /// Use the unprotected services of this machine, even if it is in a cluster
     #[arg(long)]
     pub(super) local: bool,
+    /// As in Docker, the same as --dry-run after the command
+    #[arg(long)]
+    pub(super) dry_run: bool,
     #[command(subcommand)]
     pub(super) command: Command,
 }
@@ -95,12 +99,14 @@ pub(super) enum Command {
         #[arg(long, conflicts_with_all = ["volumes", "services"])]
         to_docker: bool,
         #[command(flatten)]
+        plan: PlanArgs,
+        #[command(flatten)]
         stopped: Stopped,
     },
     /// End an unfinished move from or to a Docker Engine that is lost
     ///
     /// It deletes only the incomplete copies that the move has made. Other services and their volumes stay as they are.
-    AbandonMove,
+    AbandonMove(PlanArgs),
     /// List the services that run, with their protection and their health
     Ps {
         /// Also list those that have ended or never run
@@ -204,12 +210,24 @@ pub(super) enum Command {
         #[arg(long)]
         no_deps: bool,
         #[command(flatten)]
+        plan: PlanArgs,
+        #[command(flatten)]
         stopped: Stopped,
     },
     /// Stop services, and keep their VMs
-    Stop(Stopped),
+    Stop {
+        #[command(flatten)]
+        plan: PlanArgs,
+        #[command(flatten)]
+        stopped: Stopped,
+    },
     /// Start services that were stopped, with the settings that they have
-    Start(Named),
+    Start {
+        #[command(flatten)]
+        plan: PlanArgs,
+        #[command(flatten)]
+        named: Named,
+    },
     /// Pull the images of the services that are not built
     Pull {
         /// Go on after an image that cannot be pulled, and succeed
@@ -327,9 +345,8 @@ pub(super) enum Command {
         /// Leave this volume as it is; may be given several times
         #[arg(long, value_name = "NAME")]
         skip_volume: Vec<String>,
-        /// Only say what would change
-        #[arg(long)]
-        dry_run: bool,
+        #[command(flatten)]
+        plan: PlanArgs,
         /// Seconds until a program that does not end by itself is stopped; by default its `stop_grace_period`, or 10
         #[arg(long, short, value_name = "SECONDS", value_parser = units::duration)]
         timeout: Option<Duration>,
@@ -470,17 +487,33 @@ pub(super) struct UpArgs {
     #[arg(long)]
     pub replace_files: bool,
     #[command(flatten)]
+    pub plan: PlanArgs,
+    #[command(flatten)]
     pub stopped: Stopped,
 }
 
 impl Command {
+    /// Its options for a dry run, if it has a plan.
+    pub fn plan_args(&mut self) -> Option<&mut PlanArgs> {
+        match self {
+            Command::Up(UpArgs { plan, .. })
+            | Command::Down { plan, .. }
+            | Command::AbandonMove(plan)
+            | Command::Rollback { plan, .. }
+            | Command::Restart { plan, .. }
+            | Command::Stop { plan, .. }
+            | Command::Start { plan, .. } => Some(plan),
+            _ => None,
+        }
+    }
+
     /// Whether it works although paths that the services mount are gone.
     pub fn tolerates_absence(&self) -> bool {
         use Command::*;
         let is_for_vms = matches!(
             self,
             Down { to_docker: false, .. }
-                | AbandonMove
+                | AbandonMove(_)
                 | Ps { .. }
                 | Logs { .. }
                 | Exec { .. }
@@ -490,7 +523,7 @@ impl Command {
                 | Port { .. }
         );
         is_for_vms
-            || matches!(self, Restart { .. } | Stop(_) | Start(_) | Pull { .. } | Build { .. })
+            || matches!(self, Restart { .. } | Stop { .. } | Start { .. } | Pull { .. } | Build { .. })
             || matches!(self, Backup { .. } | Restore { .. } | Rollback { .. } | Images { .. } | Top(_))
             || matches!(self, Stats(_) | Events(_))
     }
@@ -501,13 +534,13 @@ impl Command {
             Command::Up(UpArgs { stopped, .. })
             | Command::Down { stopped, .. }
             | Command::Restart { stopped, .. }
-            | Command::Stop(stopped) => stopped.named.services.clone(),
+            | Command::Stop { stopped, .. } => stopped.named.services.clone(),
             Command::Ps { named, .. }
             | Command::Logs { named, .. }
             | Command::Pull { named, .. }
             | Command::Kill { named, .. }
             | Command::Rm { named, .. }
-            | Command::Start(named)
+            | Command::Start { named, .. }
             | Command::Images { named, .. }
             | Command::Top(named)
             | Command::Build { named, .. } => named.services.clone(),
@@ -518,7 +551,7 @@ impl Command {
             Command::Cp(copy) => copy.in_guest().into_iter().map(|(service, _)| service).collect(),
             Command::Port { service, .. } => vec![service.clone()],
             Command::Config { .. }
-            | Command::AbandonMove
+            | Command::AbandonMove(_)
             | Command::Check { .. }
             | Command::Checkout { .. }
             | Command::Backup { .. }

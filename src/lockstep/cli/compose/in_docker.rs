@@ -6,7 +6,7 @@ use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_compose::Project;
 use lockstep_project::FirstUp;
 use lockstep_project::engines::run_in_docker;
-use lockstep_project::up::one_off::OneOff;
+use lockstep_project::one_off::OneOff;
 use lockstep_service::images::Images;
 
 use super::args::Command;

@@ -45,7 +45,7 @@ fn need(command: &Command) -> Need {
         Command::Pull { .. } | Command::Build { .. } | Command::Config { .. } | Command::Check { .. } => Need::Settings,
         Command::Backup { .. } | Command::Restore { .. } | Command::Rollback { .. } => Need::Volumes,
         Command::Down { volumes: true, .. } | Command::Cp(_) => Need::Optional,
-        Command::Start(_) | Command::Restart { .. } | Command::Stop(_) => Need::Optional,
+        Command::Start { .. } | Command::Restart { .. } | Command::Stop { .. } => Need::Optional,
         _ => Need::Name,
     }
 }

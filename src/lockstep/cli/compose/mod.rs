@@ -7,6 +7,7 @@ mod events;
 mod in_docker;
 mod loading;
 mod one_off;
+mod plan;
 mod reports;
 mod stats;
 
@@ -14,18 +15,18 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::local_system::interruptible::resumable;
 use lockstep_cluster::local_system::invocation::COMPOSE;
 use lockstep_compose::{Project, PullPolicy, Service};
-use lockstep_hypervisor::process::{runtime, signalled};
+use lockstep_hypervisor::process::runtime;
 use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_operations::logs::show::Showing;
 use lockstep_operations::lone;
 use lockstep_project::listing::{Listed, State};
-use lockstep_project::moving::{FromDocker, Moves, serve_as_courier, to_docker};
-use lockstep_project::up::{Plan, Up};
-use lockstep_project::{Down, Stack, describe_copies, engines, files};
+use lockstep_project::moving::serve_as_courier;
+use lockstep_project::{Down, FromDocker, Mode, Order, Preview, Rollback, Stack, Up, describe_copies, engines, files};
 use lockstep_service::compatibility;
 use lockstep_service::images::Images;
 use lockstep_service::settings::check::{check, warnings};
@@ -37,15 +38,6 @@ use super::args::hosts::Hosts;
 use super::args::pull::{self, Policy};
 use super::print;
 use super::tables::Table;
-
-/// Fails at Ctrl-C. What has been ordered goes on.
-async fn interruptible<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    tokio::select! {
-        biased;
-        _ = signalled() => bail!("interrupted: the same command goes on from here"),
-        result = work => result,
-    }
-}
 
 fn pull_policy(policy: Policy) -> PullPolicy {
     match policy {
@@ -64,34 +56,62 @@ fn up(project: &Project, arbiter: Option<&ArbiterUri>, args: UpArgs) -> anyhow::
     options.recreates = choice(args.force_recreate || args.renew_anon_volumes, args.no_recreate);
     (options.removes_orphans, options.renews_anonymous_volumes) = (args.remove_orphans, args.renew_anon_volumes);
     (options.timeout, options.data_from) = (args.wait_timeout, args.data_from);
-    (options.skips_snapshot, options.prints_file_notices) = (args.no_snapshot, true);
+    (options.skips_snapshot, options.waits) = (args.no_snapshot, args.wait);
     images.builds = choice(args.build, args.no_build);
     images.policy = args.pull.map(pull_policy);
-    (options.stores_files, options.replaces_files) = (true, args.replace_files);
+    options.replaces_files = args.replace_files;
     files::provide_images(project, arbiter, &mut images)?;
     options.expects_exits = attached.aborts;
-    let from_docker = match (args.from_docker, args.fresh) {
+    options.from_docker = match (args.from_docker, args.fresh) {
         (true, _) => FromDocker::All,
         (_, true) => FromDocker::Nothing,
         _ => FromDocker::Changed,
     };
-    let moves = Moves::prepare(project, arbiter, from_docker, &mut options, &mut images)?;
-    let mut plan = Plan::new(project, arbiter, &options, &mut images)?;
-    attached.check(&plan.services())?;
+    let services = project.whole().start_order(&options.services, !options.skips_dependencies)?;
+    let (runtime, services) = (runtime()?, Vec::from_iter(services.iter().map(|service| service.name.clone())));
+    attached.check(&services)?;
+    let showing = Showing { follows: true, since_ns: Some(wall_clock_ns()), ..Showing::default() };
+    let mut stack = None;
+    args.plan.run(|mode| {
+        let (opened, preview) = lockstep_project::up((project, arbiter), &runtime, &options, images, mode)?;
+        stack = Some(opened);
+        Ok(preview)
+    })?;
+    let Some(stack) = stack.filter(|_| !(args.wait || args.detach || args.no_start || args.plan.dry_run)) else {
+        return Ok(ExitCode::SUCCESS);
+    };
+    runtime.block_on(attached.follow(&stack, &services, &showing))
+}
+
+/// Carries out a command that has a plan, other than `up`.
+fn change(project: &Project, arbiter: Option<&ArbiterUri>, command: &Command, mode: Mode) -> anyhow::Result<Preview> {
+    let (services, mut images) = (command.services(), None);
+    if let Command::Down { to_docker: true, .. } = command {
+        files::provide_images(project, arbiter, images.insert(Images::open(pull::pull)?))?;
+    }
     runtime()?.block_on(async {
-        let mut showing = Showing::default();
-        (showing.follows, showing.since_ns) = (true, Some(wall_clock_ns()));
-        let stack = match moves.depart(&mut plan, images).await? {
-            Some(arrival) => arrival.run(&mut plan, args.wait_timeout).await?,
-            None => interruptible(plan.run()).await?,
+        let stack = Stack::open(project, arbiter).await?;
+        let order = match *command {
+            Command::Down { volumes: deletes_volumes, remove_orphans: removes_orphans, ref stopped, .. } => {
+                let options = Down { services, deletes_volumes, removes_orphans, grace: stopped.timeout };
+                if let Some(images) = images {
+                    return stack.move_to_docker(&options, images, mode).await;
+                }
+                Order::Down(options)
+            }
+            Command::Restart { no_deps, ref stopped, .. } => {
+                Order::Restart { services, with_dependents: !no_deps, grace: stopped.timeout }
+            }
+            Command::Stop { ref stopped, .. } => Order::Stop { services, grace: stopped.timeout },
+            Command::Start { .. } => Order::Start { services, with_dependencies: true },
+            Command::Rollback { ref volume, ref skip_volume, timeout: grace, ref snapshot, .. } => {
+                let (snapshot, named, skipped) = (snapshot.clone(), volume.clone(), skip_volume.clone());
+                return stack.rollback(&Rollback { snapshot, named, skipped, grace }, mode).await;
+            }
+            Command::AbandonMove(_) => return stack.abandon_move(mode).await,
+            _ => unreachable!("the other commands have no plan"),
         };
-        if args.wait {
-            interruptible(plan.await_ready(&stack, args.wait_timeout)).await?;
-        }
-        if args.wait || args.detach || args.no_start {
-            return Ok(ExitCode::SUCCESS);
-        }
-        attached.follow(&stack, &plan.services(), &showing).await
+        stack.change(&order, mode).await
     })
 }
 
@@ -120,13 +140,6 @@ fn directories_of(project: &Project) -> impl Iterator<Item = (&String, std::path
 async fn operate(stack: &Stack<'_>, command: Command) -> anyhow::Result<()> {
     let services = command.services();
     match command {
-        Command::Down { volumes, remove_orphans, stopped, .. } => {
-            let mut options = Down::default();
-            (options.services, options.grace) = (services, stopped.timeout);
-            (options.deletes_volumes, options.removes_orphans) = (volumes, remove_orphans);
-            interruptible(stack.down(&options)).await
-        }
-        Command::AbandonMove => interruptible(stack.abandon_move()).await,
         Command::Ps { all, quiet, only_services, format, .. } => {
             let mut listed = stack.list(&services).await?;
             let of_project = listed.first().map(|it| (it.project.clone(), it.backup_problems.clone()));
@@ -147,15 +160,10 @@ async fn operate(stack: &Stack<'_>, command: Command) -> anyhow::Result<()> {
             Ok(())
         }
         Command::Logs { show, no_log_prefix, .. } => stack.logs(&services, &show.into(), !no_log_prefix).await,
-        Command::Restart { no_deps, stopped } => {
-            interruptible(stack.restart(&services, !no_deps, stopped.timeout)).await
-        }
-        Command::Stop(stopped) => interruptible(stack.stop(&services, stopped.timeout)).await,
-        Command::Start(_) => interruptible(stack.start(&services)).await,
-        Command::Kill { signal, .. } => interruptible(stack.kill(&services, signal)).await,
+        Command::Kill { signal, .. } => resumable(stack.kill(&services, signal)).await,
         Command::Rm { force, stop, volumes, .. } => {
             if stop {
-                interruptible(stack.stop(&services, None)).await?;
+                stack.stop(&services, None).await?;
             }
             let stopped = stack.stopped(&services).await?;
             if stopped.is_empty() {
@@ -167,13 +175,10 @@ async fn operate(stack: &Stack<'_>, command: Command) -> anyhow::Result<()> {
                     if volumes { ", with anonymous volumes" } else { "" }
                 ))?;
             }
-            interruptible(stack.remove_services(&stopped, volumes)).await
+            stack.change(&Order::Remove { services: stopped, deletes_volumes: volumes }, Mode::Apply).await.map(drop)
         }
         Command::Backup { directory } => stack.backup(&directory).await,
         Command::Restore { replace, directory } => stack.restore(&directory, replace).await,
-        Command::Rollback { volume, skip_volume, dry_run, timeout, snapshot } => {
-            stack.rollback(snapshot.as_deref(), &volume, &skip_volume, timeout, dry_run).await
-        }
         Command::Port { protocol, service, port } => {
             Ok(print(&(stack.published_at(&service, port, &protocol).await? + "\n"))?)
         }
@@ -184,6 +189,12 @@ async fn operate(stack: &Stack<'_>, command: Command) -> anyhow::Result<()> {
             Ok(print(&reports::images(&stack.used_images(&services).await?, quiet, format.as_deref())?)?)
         }
         Command::Up(_)
+        | Command::Down { .. }
+        | Command::AbandonMove(_)
+        | Command::Rollback { .. }
+        | Command::Restart { .. }
+        | Command::Stop { .. }
+        | Command::Start { .. }
         | Command::Version { .. }
         | Command::Run(_)
         | Command::Cp(_)
@@ -278,7 +289,12 @@ fn get_images(project: &Project, command: &Command) -> anyhow::Result<()> {
 }
 
 /// Runs `lockstep compose`.
-pub fn run(args: ComposeArgs) -> anyhow::Result<ExitCode> {
+pub fn run(mut args: ComposeArgs) -> anyhow::Result<ExitCode> {
+    if args.dry_run {
+        let plan = args.command.plan_args();
+        plan.context("--dry-run: only up, down, start, stop, restart, rollback and abandon-move have a plan")?
+            .dry_run = true;
+    }
     let arbiter = args.arbiter.as_ref().filter(|_| !args.local);
     args.invocation().install();
     match args.command {
@@ -317,13 +333,6 @@ pub fn run(args: ComposeArgs) -> anyhow::Result<ExitCode> {
         Command::Run(options) => return one_off::run(&project, arbiter, options),
         Command::Cp(options) => return one_off::copy(&project, arbiter, &options),
         Command::Up(options) => return up(&project, arbiter, options),
-        Command::Down { to_docker: true, remove_orphans, stopped, .. } => {
-            let mut options = Down::default();
-            (options.grace, options.removes_orphans) = (stopped.timeout, remove_orphans);
-            let mut images = Images::open(pull::pull)?;
-            files::provide_images(&project, arbiter, &mut images)?;
-            to_docker(&project, arbiter, &options, images)?;
-        }
         command @ (Command::Pull { .. } | Command::Build { .. }) => get_images(&project, &command)?,
         Command::Config { format, quiet, services, volumes, directories, images } => print(&match format.as_deref() {
             _ if quiet => String::new(),
@@ -351,7 +360,10 @@ pub fn run(args: ComposeArgs) -> anyhow::Result<ExitCode> {
             let has_terminal = !no_tty && std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
             return options.interactive(has_terminal).run(&hosts, words.into_iter().skip(1));
         }
-        command => runtime()?.block_on(async { operate(&Stack::open(&project, arbiter).await?, command).await })?,
+        mut command => match command.plan_args().cloned() {
+            Some(plan) => plan.run(|mode| change(&project, arbiter, &command, mode))?,
+            None => runtime()?.block_on(async { operate(&Stack::open(&project, arbiter).await?, command).await })?,
+        },
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -9,7 +9,7 @@ use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_compose::Project;
 use lockstep_hypervisor::process::runtime;
 use lockstep_machine::os::clock::wall_clock_ns;
-use lockstep_project::up::one_off::{OneOff, Place, Run};
+use lockstep_project::one_off::{OneOff, Place, Run};
 use lockstep_project::{FirstUp, Stack};
 use lockstep_service::images::Images;
 use nix::unistd::dup2_stdout;

@@ -14,20 +14,19 @@ use lockstep_cluster::local_system::invocation::COMPOSE;
 use lockstep_compose::{Condition, Group, Port, Project, PullPolicy, Restart, Service};
 use lockstep_hypervisor::net::user::membership::check_alias;
 use lockstep_hypervisor::process::{GRACE, runtime, signalled};
-use lockstep_operations::protect::Mode;
 use lockstep_service::image_volumes;
 use lockstep_service::images::Images;
 use lockstep_service::names::group_of;
-use lockstep_service::settings::Settings;
 use lockstep_spec::boot::LEAST_MIB;
 use lockstep_spec::program::ServiceId;
 use lockstep_store::catalogue::Known;
 
-use super::super::files::provide_images;
-use super::super::listing::State;
-use super::super::notices::Notices;
-use super::super::{Stack, pod};
-use super::{Plan, Up};
+use crate::change::up;
+use crate::files::provide_images;
+use crate::listing::State;
+use crate::moving::{check_have_arrived, check_none_leaves};
+use crate::observe::{Intent, Purpose, Targets, observe};
+use crate::{Stack, Up, pod};
 
 /// The options of `run`.
 #[derive(Clone, Debug, Default)]
@@ -155,7 +154,10 @@ impl<'a> OneOff<'a> {
             ensure!(is_reachable, "--publish: `{}` has no network of its own that is not `internal`", self.service);
             own.ports.extend(Port::parse_all(text).map_err(|why| anyhow!("--publish {text}: {why}"))?);
         }
-        step(async { self.stack().await?.check_have_arrived([&service.name]).await })?;
+        step(async {
+            let stack = self.stack().await?;
+            check_have_arrived(&stack.recorded_in_docker().await?, stack.own_move().await?.as_ref(), [&service.name])
+        })?;
         images.for_project(self.project);
         // Nothing starts for a service whose image is missing.
         images.get(service).with_context(|| format!("service `{}`", service.name))?;
@@ -180,9 +182,14 @@ impl<'a> OneOff<'a> {
                  services"
             );
             let options = Up { services: vec![self.service.into()], skips_dependencies: true, ..Up::default() };
-            let mut plan = Plan::new(self.project, self.arbiter, &options, images)?;
+            let mut targets = Targets::new(self.project, self.arbiter.is_none(), &options, images)?;
+            let is_current = step(async {
+                let stack = self.stack().await?;
+                let seen = observe(&stack, &targets.scope(), Intent::Start).await?;
+                targets.is_current(&stack, &seen, vm).await
+            });
             ensure!(
-                step(async { plan.is_current(&self.stack().await?, &place.vm).await })?,
+                is_current?,
                 "`{0}` needs its VM `{1}`, which runs with an earlier image or earlier settings: first run \
                  `{COMPOSE} up -d {0}`, or stop the VM's services",
                 self.service,
@@ -192,8 +199,8 @@ impl<'a> OneOff<'a> {
             let lock = pod::run_lock(self.project, vm)?;
             lock.lock_shared()?;
             self.lock.set(Some(lock));
-            let settings = plan.services.iter().find(|settings| settings.service.name == self.service);
-            return Ok((place, settings.context("the plan lacks its service")?.words_of(&own)));
+            let settings = targets.services.iter().find(|settings| settings.service.name == self.service);
+            return Ok((place, settings.context("the service has no settings")?.words_of(&own)));
         }
         // Under the service's own name, its command could not reach the service.
         own.name += "-run";
@@ -216,9 +223,7 @@ impl<'a> OneOff<'a> {
         images: &mut Images,
     ) -> anyhow::Result<()> {
         let dependencies = Vec::from_iter(service.depends_on.keys().filter(|_| !skips_dependencies).cloned());
-        let mut options =
-            Up { services: dependencies.clone(), skips_dependencies, keeps_schedule: true, ..Up::default() };
-        options.stores_files = true;
+        let mut options = Up { services: dependencies.clone(), skips_dependencies, ..Up::default() };
         if let Some(group) = group_of(self.project, self.service).filter(|_| needs_its_vm(service)) {
             let listed = step(async { self.stack().await?.list_vms(&group.services).await })?;
             if listed.iter().all(|other| other.service != self.service) {
@@ -230,18 +235,18 @@ impl<'a> OneOff<'a> {
         if options.services.is_empty() {
             return Ok(());
         }
-        let mut plan = Plan::new(self.project, self.arbiter, &options, images)?;
-        plan.postponed.clone_from(outdated);
+        let targets = Targets::new(self.project, self.arbiter.is_none(), &options, images)?;
+        let purpose = Purpose::Run { dependencies: dependencies.clone(), postponed: outdated.clone() };
         step(async {
             let stack = self.stack().await?;
-            plan.spare_bystanders(&stack, &dependencies).await?;
-            plan.run().await?.await_dependencies(service, &dependencies).await
+            up::for_command(&stack, targets, &purpose).await?;
+            stack.await_dependencies(service, &dependencies).await
         })
     }
 
     /// For a service in Docker: starts its dependencies, and fails if lockstep has newer data of it.
     pub fn prepare_for_docker(&self, skips_dependencies: bool, images: &mut Images) -> anyhow::Result<()> {
-        step(async { self.stack().await?.check_engines_are_current(&[self.service.into()]).await })?;
+        check_none_leaves(&step(async { self.stack().await?.leaving(&[self.service.into()]).await })?)?;
         self.start_others(&self.project.whole().services[self.service], skips_dependencies, &BTreeSet::new(), images)
     }
 
@@ -348,9 +353,9 @@ impl<'a> OneOff<'a> {
     fn boot(&self, own: Service, has_image_volumes: bool, images: &mut Images) -> anyhow::Result<(Place, Vec<String>)> {
         let (project, options) = (self.project_of(own.clone()), Up::default());
         images.for_one_off(&own.name, self.service);
-        let mut plan = Plan::new(&project, self.arbiter, &options, images)?;
-        let settings = plan.services.iter_mut().find(|settings| settings.service.name == own.name);
-        let settings = settings.context("the plan lacks its service")?;
+        let mut targets = Targets::new(&project, self.arbiter.is_none(), &options, images)?;
+        let settings = targets.services.iter_mut().find(|settings| settings.service.name == own.name);
+        let settings = settings.context("the service has no settings")?;
         if has_image_volumes {
             settings.take_image_volumes_of(self.project, self.service);
         } else {
@@ -359,27 +364,10 @@ impl<'a> OneOff<'a> {
         let words = settings.words_of(&own);
         step(async {
             let stack = self.stack().await?;
-            stack.settle_move().await?;
             self.check_name(&stack)?;
-            plan.check(&stack).await?;
-            plan.check_storage(&stack).await?;
-            plan.check_ports(&stack).await?;
-            let mut notices = Notices::load(&stack).await?;
-            stack.announce_image_copies(&Vec::from_iter(project.services.values()), &mut notices).await?;
-            let mut pod = Settings::of_pod(&project, &Vec::from_iter(&plan.services))?;
-            pod.make_one_off(
-                ServiceId { project: project.name.clone(), name: self.service.into(), is_one_off: true },
-                self.id,
-            );
-            plan.pods.push(pod);
-            plan.print_notices(&mut notices);
-            stack.provide_directories(project.services.values(), &[], &mut notices).await?;
-            plan.choose_ports(&stack)?;
+            let service = ServiceId { project: project.name.clone(), name: self.service.into(), is_one_off: true };
             self.may_have_vm.set(true);
-            plan.create(&stack).await?;
-            // Another command may have been faster.
-            self.check_name(&stack)?;
-            stack.boot_pod(&self.vm).await?;
+            up::for_command(&stack, targets, &Purpose::OneOff(service, self.id)).await?;
             let (arbiter, vm) = (stack.arbiter().clone(), self.vm.clone());
             for ports in stack.managed.specified(&vm)?.0.is.publish {
                 note!("`{vm}` publishes {ports}");
@@ -401,39 +389,5 @@ impl<'a> OneOff<'a> {
             let removed = stack.remove(&self.vm, GRACE).await;
             removed.with_context(|| format!("`{}` is left behind: {}", self.vm, stack.command("rm --force", &self.vm)))
         })
-    }
-}
-
-impl Plan<'_> {
-    /// Running services other than the `dependencies` must not get new images before a migration. So their pods stay
-    /// unchanged, unless they lack a service.
-    async fn spare_bystanders(&mut self, stack: &Stack<'_>, dependencies: &[String]) -> anyhow::Result<()> {
-        let listed = stack.list_vms(&[]).await?;
-        let needed = if dependencies.is_empty() { Vec::new() } else { self.project.start_order(dependencies, true)? };
-        for member @ Settings { vm, service: Service { name, .. }, .. } in &self.services {
-            let running =
-                listed.iter().find(|it| it.service == *name && !matches!(it.state, State::Created | State::Exited));
-            let Some(running) = running.filter(|_| needed.iter().all(|other| other.name != *name)) else { continue };
-            if self.members(vm).all(|other| listed.iter().any(|it| it.name == *vm && it.service == *other)) {
-                self.spared.insert(vm.clone());
-            } else if member.is_container() {
-                let pod =
-                    Settings::of_pod(self.project, &Vec::from_iter(self.services.iter().filter(|it| it.vm == *vm)))?;
-                ensure!(
-                    pod.keeps_image(&stack.managed, member, &stack.managed.specified(&running.name)?.0.is).await?,
-                    "the command must boot `{vm}`, which would start `{name}` with a new image or new files: first run \
-                     `{COMPOSE} stop {name}`, or `{COMPOSE} up -d {name}`"
-                );
-            }
-        }
-        Ok(())
-    }
-
-    /// Whether its only VM runs with the settings that it would get.
-    async fn is_current(&mut self, stack: &Stack<'_>, vm: &str) -> anyhow::Result<bool> {
-        self.check_storage(stack).await?;
-        self.complete_settings(stack).await?;
-        let Some(settings) = self.vms().find(|settings| settings.vm == vm) else { return Ok(false) };
-        Ok(!settings.request(Mode::NextBoot)?.needs_boot(&stack.managed, &stack.managed.specified(vm)?.0.is).await?)
     }
 }
