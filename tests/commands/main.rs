@@ -33,6 +33,7 @@ mod idle_cluster;
 mod kernel_layers;
 mod layers;
 mod limits;
+mod lost_folder;
 mod manual;
 mod moving;
 mod notifications;
