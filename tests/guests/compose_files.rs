@@ -112,8 +112,9 @@ fn a_project_needs_neither_its_folder_nor_its_registry() {
     shop.gets("", "-p shop pull");
     shop.gets("", "-p shop up --wait");
     assert_eq!(shop.says("app", "echo $NEWER"), "1");
+    // The volumes of its data directories stay.
     shop.gets("", "-p shop down --volumes");
-    failed(shop.run("", "-p shop config", &[]), "the cluster has no files of `shop`");
+    shop.gets("", "-p shop config");
 }
 
 #[test]
@@ -139,7 +140,8 @@ volumes: {data: {x-lockstep: {size: 16M}}}";
     }
 
     user.write("shop/.env", "COLOUR=blue\n");
-    assert!(shop.gets("shop", "up -d").contains("took the snapshot"));
+    let said = shop.gets("shop", "up -d");
+    assert!(said.contains("took the snapshot") && !said.contains("image files") && !said.contains("motd"), "{said}");
     for folder in ["first/shop", "clone/shop"] {
         user.write(&format!("{folder}/.env"), "COLOUR=green\nSIZE=small\n");
         let refusal = shop.run(folder, "up -d", &[]);
@@ -171,6 +173,7 @@ volumes: {data: {x-lockstep: {size: 16M}}}";
     assert_eq!(state(), "green edited");
 
     shop.gets("", "-p shop down --volumes");
+    failed(shop.run("", "-p shop config", &[]), "the cluster has no files of `shop`");
     shop.gets("", "-p shop restore saved");
     shop.gets("", "-p shop up -d");
     assert_eq!(state(), "green hello");

@@ -18,6 +18,7 @@ use lockstep_operations::orders::Managed;
 use lockstep_operations::roots::fetch;
 use lockstep_operations::volumes::data_directory;
 use lockstep_spec::root_files::ProgramRoot;
+use lockstep_store::catalogue::Known;
 
 use super::bundle::are_same;
 use super::folder::{Folder, Item, Options, Role, is_of_session, names_of, way};
@@ -59,8 +60,14 @@ fn copies_of(project: &str) -> anyhow::Result<PathBuf> {
     Ok(data_directory("compose")?.join("stored").join(project))
 }
 
-/// Deletes the cluster's files of a project, and this user's copies. Snapshots keep theirs.
+/// Deletes the cluster's files of a project, and this user's copies, unless a volume still keeps one of its data
+/// directories: only the files tell what that is for. Snapshots keep theirs.
 pub async fn forget(sessions: &Arc<Sessions>, project: &str) -> anyhow::Result<()> {
+    let known = Known::read(lockstep_arbiter::catalogue::over(sessions.clone())).await?;
+    let is_own = |name: &String| Project::split_directory_volume(name).is_some_and(|(owner, _)| owner == project);
+    if known.newest().catalogue.volumes.keys().any(is_own) {
+        return Ok(());
+    }
     table(sessions).change(|all| _ = all.remove(project)).await?;
     let _ = copies_of(project).map(fs::remove_dir_all);
     Ok(())

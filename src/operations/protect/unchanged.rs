@@ -30,8 +30,10 @@ pub(super) async fn earlier_image(
     }
     let old = guest.image.clone().filter(|old| old.id != new.id && old.origin == new.origin)?;
     kept.guest.as_mut()?.image = Some(old.clone());
+    let here = kept.clone();
     keep_sources(&mut kept, earlier);
-    if earlier.until_boot_of(&kept).next_boot.is_some() {
+    // In another folder all times differ, and the change of one setting must not look like one of the files.
+    if kept == here && earlier.until_boot_of(&kept).next_boot.is_some() {
         return None;
     }
     let old_file = root_here(view, guest, old.id).await.ok()?;

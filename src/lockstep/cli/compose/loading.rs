@@ -7,6 +7,7 @@ use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_backup::files::{Checkout, StoredFiles, ignored_variables};
 use lockstep_cluster::local_system::invocation::COMPOSE;
 use lockstep_compose::{Project, Source};
+use lockstep_docker::client::Engine;
 use lockstep_project::files;
 
 use super::args::{Command, ComposeArgs, RunArgs, UpArgs};
@@ -44,8 +45,8 @@ fn need(command: &Command) -> Need {
         Command::Up(_) | Command::Run(_) => Need::Mounts,
         Command::Pull { .. } | Command::Build { .. } | Command::Config { .. } | Command::Check { .. } => Need::Settings,
         Command::Backup { .. } | Command::Restore { .. } | Command::Rollback { .. } => Need::Volumes,
-        Command::Down { volumes: true, .. } | Command::Cp(_) => Need::Optional,
-        Command::Start { .. } | Command::Restart { .. } | Command::Stop { .. } => Need::Optional,
+        Command::Cp(_) | Command::Start { .. } | Command::Restart { .. } | Command::Stop { .. } => Need::Optional,
+        Command::Down { .. } | Command::Kill { .. } | Command::Rm { .. } => Need::Optional,
         _ => Need::Name,
     }
 }
@@ -130,15 +131,21 @@ fn without_folder(project: Project, asked: &Source, command: &Command) -> anyhow
             "warning: the shell's {name} is ignored: without a folder, the project has the variables of its last `up`"
         );
     }
-    if project.in_docker.services.is_empty() || need == Need::Volumes || matches!(command, Command::Config { .. }) {
+    let has_containers = !project.in_docker.services.is_empty();
+    let goes_by_name = match command {
+        Command::Down { volumes: true, .. } => false,
+        // The cluster's record names Docker's services, and this computer's engine may have their containers.
+        _ if has_containers => need == Need::Optional && Engine::find().is_ok(),
+        // These are for orphans too.
+        command => matches!(command, Command::Down { .. } | Command::Kill { .. } | Command::Rm { .. }),
+    };
+    if goes_by_name {
+        return Ok(Project { name: project.name, ..Project::default() });
+    } else if !has_containers || need == Need::Volumes || matches!(command, Command::Config { .. }) {
         return Ok(project);
     }
-    if need == Need::Optional && !matches!(command, Command::Down { .. }) {
-        // The cluster's record has Docker's services, and Docker Compose finds their containers by name.
-        return Ok(Project { name: project.name, ..Project::default() });
-    }
     let in_docker = Vec::from_iter(project.in_docker.services.keys().map(String::as_str));
-    let why = format!("Docker needs a folder for `{}` ({COMPOSE} checkout NEW-FOLDER)", in_docker.join("`, `"));
+    let why = format!("`{}` would need Docker, and a folder ({COMPOSE} checkout NEW-FOLDER)", in_docker.join("`, `"));
     ensure!(!asked.services.iter().any(|name| project.in_docker.has(name)), "{why}");
     note!("warning: only the protected services are covered, because {why}");
     Ok(project.only(&project.services.keys().cloned().collect()))
