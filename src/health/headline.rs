@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::availability::{self, Availability};
 use super::brief;
 use super::finding::{Finding, Problem, Severity, Subject, sick_disk, way_to_majority};
-use super::observation::Observation;
+use super::observation::{ArbiterMode, Observation};
 use super::remedy::{quoted, remedy};
 use super::vms::VmHealth;
 
@@ -47,10 +47,12 @@ impl Headline {
         let troubles = findings.iter().filter(|finding| finding.severity() > Severity::Notice);
         let severity = troubles.clone().map(Finding::severity).max();
         let lead = troubles.min_by_key(|it| (!(blames_application && is_of_application(it, vms)), depth(it)));
-        let (cause, step) = lead.map(|lead| explain(vms, lead)).unzip();
+        let (cause, step) = lead.map(|lead| explain(seen, vms, lead)).unzip();
         let is_detail = |finding: &&Finding| {
             Some(*finding) != lead
                 && !matches!(finding.problem, Problem::LossNotSurvived { .. })
+                // The remedy for a host that is down, `cluster remove`, needs a majority.
+                && !(matches!(finding.problem, Problem::MachineDown { .. }) && lacks_majority(seen))
                 && (finding.severity() > Severity::Notice || !matches!(finding.subject, Subject::Vm(_)))
         };
         let details = brief::findings(&Vec::from_iter(findings.iter().filter(is_detail)));
@@ -97,6 +99,12 @@ fn count(services: &[(String, Availability)], severity: Option<Severity>) -> Str
     }
 }
 
+/// Whether the records cannot be read because too few arbiters answer.
+fn lacks_majority(seen: &Observation) -> bool {
+    let voters = seen.arbiters.values().filter(|mode| **mode != ArbiterMode::Observer);
+    seen.error.is_some() && 2 * voters.clone().filter(|mode| **mode != ArbiterMode::Silent).count() <= voters.count()
+}
+
 fn is_of_application(finding: &Finding, vms: &Vms) -> bool {
     match (&finding.problem, &finding.subject) {
         (Problem::Unhealthy { .. } | Problem::ServiceDown { .. }, _) => true,
@@ -123,10 +131,17 @@ fn depth(finding: &Finding) -> u8 {
 }
 
 /// A finding as a cause and a step. A text that may end in a command has no full stop.
-fn explain(vms: &Vms, finding: &Finding) -> (String, Option<String>) {
+fn explain(seen: &Observation, vms: &Vms, finding: &Finding) -> (String, Option<String>) {
     use Problem::*;
     let see_logs = |command: String| format!("The application has failed, not the cluster. See why: {command}");
     let (cause, step) = match (&finding.problem, &finding.subject) {
+        (NoRecords { silent, .. }, _) if !silent.is_empty() && lacks_majority(seen) => {
+            let verb = if silent.len() == 1 { "does" } else { "do" };
+            (
+                format!("The arbiters have no majority: {} {verb} not answer.", silent.join(", ")),
+                way_to_majority(silent),
+            )
+        }
         (NoRecords { error, silent }, _) if !silent.is_empty() => (error.clone(), way_to_majority(silent)),
         (MachineDown { member }, _) => (
             format!("{member} does not answer."),

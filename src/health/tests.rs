@@ -643,6 +643,19 @@ fn with_a_host_down_the_headline_has_the_services_the_cause_and_the_step_and_rep
 }
 
 #[test]
+fn without_a_majority_the_cause_names_the_hosts_and_no_advice_needs_one() {
+    let mut seen = cluster(3);
+    kill_c(&mut seen);
+    (seen.error, seen.view, seen.nodes) = (Some("a record is damaged".into()), Arc::default(), BTreeMap::new());
+    assert_eq!(headline(&seen).cause.unwrap(), "a record is damaged");
+    seen.arbiters.insert("10.0.0.2:2181".into(), ArbiterMode::Silent);
+    seen.daemons.remove("b");
+    let said = headline(&seen);
+    assert_eq!(said.cause.unwrap(), "The arbiters have no majority: b, c do not answer.");
+    assert_eq!(said.details, []);
+}
+
+#[test]
 fn a_service_is_up_only_if_that_was_observed() {
     let says = |text: &str, fault: fn(&mut Observation)| {
         let mut seen = cluster(3);

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::records::project_lock::ProjectLock;
 use lockstep_cluster::records::table::stop_timeouts;
+use lockstep_cluster::state::Vm;
 use lockstep_hypervisor::process::{GRACE, runtime};
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::lifecycle::{await_recorded_end, bootable, order_start};
 use super::orders::{Managed, Until};
@@ -17,6 +19,10 @@ use super::stop::stop;
 
 /// How long the answer to an accepted request waits for its result. Most failures have happened by then.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a request waits for its project's lock. The page shows a change a moment before its request has ended.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a change may take beyond the grace period. Nobody can interrupt it, and it keeps other commands waiting.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a request asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,12 +47,16 @@ pub struct Request {
 }
 
 impl Request {
+    fn subject(&self) -> &str {
+        self.service.as_ref().unwrap_or(&self.vm)
+    }
+
     /// Returns when the request is done, or has been under way for a moment. A later failure goes to the process's
     /// messages.
     pub async fn begin(self, arbiter: ArbiterUri) -> anyhow::Result<String> {
-        let subject = self.service.clone().unwrap_or_else(|| self.vm.clone());
         let verb = if self.verb == Verb::Start { "started" } else { "stopped" };
-        let ((accept, accepted), (finish, mut result)) = (oneshot::channel(), oneshot::channel());
+        let text = format!("`{}` is being {verb}", self.subject());
+        let ((accept, accepted), (finish, result)) = (oneshot::channel(), oneshot::channel());
         let work = move || {
             let done = runtime().and_then(|runtime| runtime.block_on(self.carry_out(&arbiter, accept)));
             if let Err(Err(error)) = finish.send(done) {
@@ -55,37 +65,72 @@ impl Request {
         };
         std::thread::Builder::new().name("request".into()).spawn(work).context("cannot start a thread")?;
         let limit = if accepted.await.is_ok() { RESULT_TIMEOUT } else { Duration::MAX };
-        match timeout(limit, &mut result).await {
-            Ok(done) => done?.map(|()| format!("`{subject}` was {verb}")),
-            Err(_) => Ok(format!("`{subject}` is being {verb}")),
+        if let Ok(done) = timeout(limit, result).await {
+            done??;
         }
+        Ok(text)
     }
 
     /// `accept` is told when nothing can refuse the request any more.
     async fn carry_out(&self, arbiter: &ArbiterUri, accept: oneshot::Sender<()>) -> anyhow::Result<()> {
         let (mut managed, name) = (Managed::open(arbiter).await?, self.vm.as_str());
         managed.is_quiet = true;
-        let managed = &managed;
+        let (managed, grace) = (&managed, grace(&managed, name).await?);
+        let lock = self.lock(managed).await?;
+        let changed = tokio::select! {
+            changed = self.change(managed, grace, accept) => changed,
+            Some(loss) = async { Some(lock.as_ref()?.lost().await) } => Err(loss),
+            () = sleep(grace.saturating_add(CHANGE_TIMEOUT)) => Err(anyhow!("stopped waiting for `{name}` (lockstep vms)")),
+        };
+        if let Some(lock) = lock {
+            lock.release().await;
+        }
+        // Services wait for their dependencies without a limit, so this must not keep the lock.
+        let Some(before) = changed? else { return Ok(()) };
+        let services = Interrupted::of(&before).await;
+        if !services.is_empty() {
+            services.resume(managed, name, managed.wait(name, &before, Until::AsSpecified).await?).await?;
+        }
+        Ok(())
+    }
+
+    /// Takes the lock of the VM's project, if it has one.
+    async fn lock(&self, managed: &Managed) -> anyhow::Result<Option<ProjectLock>> {
+        let view = managed.view()?;
+        let Some(own) = managed.vm(&view, &self.vm)?.program().own_service() else { return Ok(None) };
+        let verb = if self.verb == Verb::Start { "start" } else { "stop" };
+        let (command, since) = (format!("{verb} {} on the web page", self.subject()), Instant::now());
+        loop {
+            match ProjectLock::try_take(&managed.writer.sessions, &own.project, &command).await {
+                Err(_) if since.elapsed() < LOCK_TIMEOUT => sleep(pod::POLL_INTERVAL).await,
+                taken => return taken.map(Some),
+            }
+        }
+    }
+
+    /// If it has ordered the start of the whole VM, it returns the VM's state before that.
+    async fn change(
+        &self,
+        managed: &Managed,
+        grace: Duration,
+        accept: oneshot::Sender<()>,
+    ) -> anyhow::Result<Option<Vm>> {
+        let (name, pod) = (self.vm.as_str(), Pod { managed, vm: &self.vm });
         managed.renewed().await?;
         await_recorded_end(managed, name).await?;
         let vm = managed.vm(&*managed.view()?, name)?.clone();
         ensure!(self.generation.is_none_or(|seen| seen == vm.generation()), "`{name}` has changed meanwhile");
-        let pod = Pod { managed, vm: name };
+        let boots = self.verb == Verb::Start && (self.service.is_none() || vm.runner().is_none());
+        if boots {
+            check_plain_start(managed, name)?;
+        }
         match (self.verb, &self.service) {
             (Verb::Start, None) => {
-                check_plain_start(managed, name)?;
                 let before = order_start(managed, name).await?;
                 let _ = accept.send(());
-                let services = Interrupted::of(&before).await;
-                if !services.is_empty() {
-                    services.resume(managed, name, managed.wait(name, &before, Until::AsSpecified).await?).await?;
-                }
+                return Ok(Some(before));
             }
             (Verb::Start, Some(service)) => {
-                let boots = vm.runner().is_none();
-                if boots {
-                    check_plain_start(managed, name)?;
-                }
                 let _ = accept.send(());
                 if boots {
                     boot_empty(managed, name).await?;
@@ -95,12 +140,10 @@ impl Request {
                 }
             }
             (Verb::Stop, None) => {
-                let grace = grace(managed, name).await?;
                 let _ = accept.send(());
                 stop(name, managed, grace).await?;
             }
             (Verb::Stop, Some(service)) => {
-                let grace = grace(managed, name).await?;
                 pod.unmark(service).await?;
                 let _ = accept.send(());
                 if vm.runner().is_some() {
@@ -108,7 +151,7 @@ impl Request {
                 }
             }
         }
-        Ok(())
+        Ok(None)
     }
 }
 

@@ -11,16 +11,24 @@ use support::computers::{Computers, Layout};
 use support::registry::{Image, Registry};
 use support::{eventually, web};
 
+const A: &str = "host-a";
+const B: &str = "host-b";
+const C: &str = "host-c";
 const SITE: &str = "127.0.0.1:7780";
 const YES: &str = "dialog [value=yes]";
 const CLOSE: &str = "dialog [value=no]";
 
-/// `db` and `web` share a VM, because they share a volume. `web` is healthy once it has the file `ready`.
+/// `db` and `web` share a VM, because they share a volume. `web` is healthy once it has the file `ready`, and `cache`
+/// ends once it has the file `saved`.
 const SHOP: &str = r#"
 name: shop
-x-all: &all {image: 'service:1', mem_limit: 272m, stop_grace_period: 0s}
+x-all: &all {image: 'busybox:1', mem_limit: 272m, stop_grace_period: 0s}
 services:
-  cache: {<<: *all, restart: always}
+  cache:
+    <<: *all
+    command: sh -c 'trap "echo saving; until test -e /saved; do sleep 0.1; done; exit" TERM; sleep 1d & wait'
+    restart: always
+    stop_grace_period: 1h
   db:
     <<: *all
     command: sh -c 'echo "<b>ready</b> for connections"; exec sleep 1d'
@@ -34,7 +42,7 @@ services:
 volumes: {data: {x-lockstep: {size: 16M}}}
 "#;
 
-/// A user of the page of the host `a`.
+/// A user of the page of the first host.
 struct Visit {
     browser: Browser,
     relay: Proxy,
@@ -53,16 +61,16 @@ fn tile(link: &str) -> String {
 impl Visit {
     fn begin() -> Self {
         let registry = Registry::start();
-        registry.push("service:1", &Image::busybox(json!({ "Env": ["PATH=/bin"], "Cmd": ["sleep", "1d"] })));
-        let mut computers = Computers::up(Layout::RoutedWithSystemd, &["a", "b", "c"]);
-        computers.reach_registry("a", &registry);
-        computers.run("a", "mkdir -p /etc/lockstep; echo 'http = \"7780\"' >/etc/lockstep/agent.toml");
-        let join = computers.start("a", "lockstep cluster init").line_with("lockstep cluster join");
-        ["b", "c"].into_iter().for_each(|host| drop(computers.run(host, &join)));
-        computers.prints("a", "lockstep cluster status", "any one host");
-        std::fs::write(computers.home("a").join("shop"), SHOP).unwrap();
-        computers.run("a", "lockstep compose -f ~/shop up -d");
-        let (relay, browser) = computers.within("a", || {
+        registry.push("busybox:1", &Image::busybox(json!({ "Env": ["PATH=/bin"], "Cmd": ["sleep", "1d"] })));
+        let mut computers = Computers::up(Layout::RoutedWithSystemd, &[A, B, C]);
+        computers.reach_registry(A, &registry);
+        computers.run(A, "mkdir -p /etc/lockstep; echo 'http = \"7780\"' >/etc/lockstep/agent.toml");
+        let join = computers.start(A, "lockstep cluster init").line_with("lockstep cluster join");
+        [B, C].into_iter().for_each(|host| drop(computers.run(host, &join)));
+        computers.prints(A, "lockstep cluster status", "any one host");
+        std::fs::write(computers.home(A).join("shop"), SHOP).unwrap();
+        computers.run(A, "lockstep compose -f ~/shop up -d");
+        let (relay, browser) = computers.within(A, || {
             let relay = Proxy::new(Ipv4Addr::LOCALHOST.into(), SITE.parse().unwrap(), Duration::ZERO).unwrap();
             let browser = Browser::open(&format!("http://{}/#shop-db", relay.address()));
             (relay, browser)
@@ -72,7 +80,7 @@ impl Visit {
 
     /// What the API says of a VM, without the relay.
     fn vm(&self, name: &str) -> Value {
-        let cluster = self.computers.within("a", || web::json(SITE, "/api/cluster"));
+        let cluster = self.computers.within(A, || web::json(SITE, "/api/cluster"));
         cluster["vms"].as_array().unwrap().iter().find(|vm| vm["name"] == name).unwrap().clone()
     }
 
@@ -85,19 +93,22 @@ impl Visit {
 
     fn is_well(&mut self) {
         self.browser.shows("#summary", "All 3 services are up.");
-        self.browser.shows("#protection", "All 2 VMs are protected");
+        self.browser.shows("#protection", "Both VMs are protected");
     }
 
     fn each_service_has_its_state_and_its_output(&mut self) {
-        self.browser.shows("header", "lockstep on a");
+        self.browser.shows("header", "lockstep on host-a");
         self.browser.shows("#summary", "Starting: shop-web.");
-        self.browser.shows(&row("web"), "Starting service:1 · its health check has no result yet");
+        self.browser.shows(&row("web"), "Starting busybox:1 · its health check has no result yet");
         self.browser.shows(&row("db"), "db Up");
-        self.computers.run("b", "lockstep compose -p shop exec -T db touch /data/ready");
+        self.computers.run(B, "lockstep compose -p shop exec -T db touch /data/ready");
         self.is_well();
         self.browser.shows(&tile("shop-db/web"), "web Protected");
         self.browser.shows("#logs", "web | GET /clock");
         self.picture("page");
+        for request in ["GET /api/vms/shop-db/services/cache/logs", "POST /api/vms/shop-cache/services/cache/stop"] {
+            assert_eq!(self.computers.within(A, || web::ask(SITE, request, "")).0, 404, "{request}");
+        }
 
         // This line is far before the VM's last 200.
         self.browser.click(&format!("{} a", row("db")));
@@ -122,7 +133,7 @@ impl Visit {
         // The tile with the focus changes, and so does the text beside the selected one.
         browser.evaluate(&format!("getSelection().selectAllChildren(document.querySelector({:?}))", row("db") + " b"));
         browser.evaluate(&format!("document.querySelector({:?}).focus()", tile("shop-db/web")));
-        self.computers.run("a", "lockstep pause shop-db");
+        self.computers.run(A, "lockstep pause shop-db");
         browser.shows(&tile("shop-db/web"), "web Paused");
         browser.shows(&row("db"), "db Paused");
         browser.shows("#protection", "1 of 2 VMs is paused");
@@ -135,7 +146,7 @@ impl Visit {
         assert_eq!(kept, json!(["db", "#shop-db/web", "true"]));
         browser.evaluate("getSelection().empty()");
         self.picture("paused");
-        self.computers.run("a", "lockstep resume shop-db");
+        self.computers.run(A, "lockstep resume shop-db");
         self.is_well();
     }
 
@@ -149,12 +160,12 @@ impl Visit {
 
         // Somebody else is faster, with the command that the status advises.
         self.browser.click(&button);
-        self.computers.run("b", "lockstep compose -p shop start db");
+        self.computers.run(B, "lockstep compose -p shop start db");
         self.browser.click(YES);
         self.browser.shows("dialog", "db has changed meanwhile");
         self.browser.click(CLOSE);
 
-        self.computers.run("b", "lockstep compose -p shop stop -t 0 db");
+        self.computers.run(B, "lockstep compose -p shop stop -t 0 db");
         self.browser.shows(&row("db"), "db Stopped");
         self.browser.click(&button);
         self.browser.click(YES);
@@ -168,7 +179,7 @@ impl Visit {
         let standby = self.vm("shop-cache")["backups"][0].as_str().unwrap().to_owned();
         self.browser.click("#switch");
         self.browser.shows("dialog", &format!("Switch shop-cache to {standby}?"));
-        self.computers.run("b", "lockstep switch shop-cache");
+        self.computers.run(B, "lockstep switch shop-cache");
         self.browser.click(YES);
         self.browser.shows("dialog", "shop-cache has changed meanwhile");
         self.browser.click(CLOSE);
@@ -197,11 +208,16 @@ impl Visit {
 
         self.browser.click(YES);
         self.picture("silent");
+        // The stop goes on without its client, and has the project's lock.
+        self.computers.prints(B, "lockstep logs shop-cache", "saving");
+        let (status, body) = self.computers.within(A, || web::ask(SITE, "POST /api/vms/shop-db/services/db/stop", ""));
+        assert!(status == 409 && body.contains("`stop shop-cache on the web page` of root on host-a"), "{body}");
+        self.computers.run(B, "lockstep exec shop-cache -- touch /saved || true");
         eventually("the VM stops", || (self.vm("shop-cache")["stopped"] == true).then_some(()));
         self.browser.shows("dialog", "It is unknown whether shop-cache was stopped");
         self.picture("unanswered");
         self.browser.click(CLOSE);
-        self.browser.shows("#protection", "a does not answer. What follows is how it was");
+        self.browser.shows("#protection", "No answer has come from host-a. What follows is how it was");
         self.relay.link().hold_replies(false);
         self.browser.shows(&tile("shop-cache"), "Stopped");
         self.browser.click("#power");
@@ -227,14 +243,15 @@ impl Visit {
     }
 
     fn without_a_majority_it_has_the_hosts_and_the_remedy(&mut self) {
-        self.computers.crash_together(&["b", "c"]);
+        self.computers.crash_together(&[B, C]);
         self.browser.shows("#protection", "Without a majority of the arbiters, no VM fails over.");
-        self.browser.shows("#lead", "To do Start b, c. If their addresses have changed");
-        for (host, text) in [("a", "a 10.0.1.1"), ("b", "b 10.0.2.1 Down voter"), ("c", "c 10.0.3.1 Down voter")] {
+        self.browser.shows("#lead", "Cause The arbiters have no majority: host-b, host-c do not answer.");
+        self.browser.shows("#lead", "To do Start host-b, host-c. If their addresses have changed");
+        for (host, text) in [(A, "10.0.1.1"), (B, "10.0.2.1 Down voter"), (C, "10.0.3.1 Down voter")] {
             self.browser.shows(&format!("#hosts [data-key={host}]"), text);
         }
         self.picture("no-majority");
-        let (status, body) = self.computers.within("a", || web::ask(SITE, "GET /api/cluster", ""));
+        let (status, body) = self.computers.within(A, || web::ask(SITE, "GET /api/cluster", ""));
         assert!(status == 503 && serde_json::from_str::<Value>(&body).unwrap()["error"].is_string(), "{body}");
     }
 }
