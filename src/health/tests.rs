@@ -647,6 +647,7 @@ fn without_a_majority_the_cause_names_the_hosts_and_no_advice_needs_one() {
     let mut seen = cluster(3);
     kill_c(&mut seen);
     (seen.error, seen.view, seen.nodes) = (Some("a record is damaged".into()), Arc::default(), BTreeMap::new());
+    seen.catalogue = Default::default();
     assert_eq!(headline(&seen).cause.unwrap(), "a record is damaged");
     seen.arbiters.insert("10.0.0.2:2181".into(), ArbiterMode::Silent);
     seen.daemons.remove("b");

@@ -10,7 +10,8 @@
 //! | [`stop`] | stops a VM |
 //! | `unsaved` | warns of the files that it loses then |
 //! | [`pod`] | starts and stops one of the services that share a VM |
-//! | `services` | starts the services of a shared VM again after a boot |
+//! | [`services`] | records which of them start at a boot |
+//! | [`interrupted`] | starts the others again after a boot |
 //! | [`update`] | boots it again with a new image or setting |
 //! | [`lifecycle`] | the steps that start and remove it |
 //! | [`requests`] | starts and stops VMs and services for the web page |
@@ -25,6 +26,7 @@
 extern crate lockstep_hypervisor;
 
 pub mod console_output;
+pub mod interrupted;
 pub mod lifecycle;
 pub mod logs;
 #[cfg(feature = "full")]

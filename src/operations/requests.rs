@@ -11,10 +11,11 @@ use lockstep_hypervisor::process::{GRACE, runtime};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::interrupted::Interrupted;
 use super::lifecycle::{await_recorded_end, bootable, order_start};
 use super::orders::{Managed, Until};
 use super::pod::{self, Pod};
-use super::services::{Interrupted, mark};
+use super::services::mark;
 use super::stop::stop;
 
 /// How long the answer to an accepted request waits for its result. Most failures have happened by then.

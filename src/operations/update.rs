@@ -10,9 +10,10 @@ use lockstep_cluster::state::writer::Written;
 use lockstep_hypervisor::output::print;
 use lockstep_spec::{VmSpec, difference};
 
+use super::interrupted::Interrupted;
 use super::orders::{Managed, NotStarted, Until};
 use super::protect::Request;
-use super::services::{Interrupted, unmark_finished};
+use super::services::unmark_finished;
 use super::stop::stop_guest;
 
 /// Changes a VM, prints what changes, and boots the VM again if that is needed. Its program has `grace` to end. If the

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use lockstep_operations::interrupted::Interrupted;
 use lockstep_operations::lifecycle::{begin_removal, bootable, finish_removal, order_start};
 use lockstep_operations::orders::{Managed, Until};
 use lockstep_operations::protect::{Mode, Request};
-use lockstep_operations::services::{Interrupted, unmark_finished};
+use lockstep_operations::services::unmark_finished;
 use lockstep_operations::unsaved;
 use lockstep_operations::update::stop_quietly;
 

@@ -15,6 +15,7 @@ mod metrics;
 mod output;
 mod server;
 mod source;
+mod tags;
 
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;

@@ -20,8 +20,8 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::actions;
 use super::metrics::{self, Metrics};
+use super::tags::add_tags;
 use crate::json::{assessed_vm_json, event_json, host_json};
 use crate::{Assessment, Observation, assess, brief, observe};
 
@@ -218,7 +218,7 @@ impl Data {
         let Overview { seen, health, at } = &*overview;
         let vm = |name: &String| {
             let mut json = assessed_vm_json(seen, health, name);
-            actions::add_tags(&mut json, &seen.view.vms[name], seen.services.get(name).map_or(&[], Vec::as_slice));
+            add_tags(&mut json, &seen.view.vms[name], seen.services.get(name).map_or(&[], Vec::as_slice));
             json
         };
         let hosts: Vec<Value> = seen.view.hosts.iter().map(|(name, host)| host_json(name, host)).collect();
