@@ -41,6 +41,7 @@ mod old_images;
 mod packaging;
 mod power_failures;
 mod predictions;
+mod project_lock;
 mod recovery;
 mod reference;
 mod requests;

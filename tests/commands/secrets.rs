@@ -54,7 +54,7 @@ const FILES: &str = "echo B=hush-env-file >service.env
     printf '%s\n' RESTIC_PASSWORD=hush-restic RESTIC_REST_PASSWORD=hush-rest >restic.env
     cat >compose.yaml";
 
-const LISTINGS: [&str; 17] = [
+const LISTINGS: [&str; 18] = [
     "vms --all",
     "vms --all --json",
     "hosts",
@@ -66,6 +66,7 @@ const LISTINGS: [&str; 17] = [
     "compose ps --all",
     "compose ps --all --format json",
     "compose rollback --dry-run",
+    "compose up --dry-run --force-recreate",
     "snapshots list",
     "snapshots list --json",
     "network list --json",

@@ -9,6 +9,7 @@ mod compose_data;
 mod compose_directories;
 mod compose_files;
 mod compose_habits;
+mod compose_plans;
 mod containers;
 mod docker_socket;
 mod doctor;

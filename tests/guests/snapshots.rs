@@ -216,7 +216,7 @@ fn an_update_reaches_from_its_migration_to_the_last_edit_of_its_configuration() 
     }
     let (printed, said) = user.gets("compose rollback");
     assert!(printed.contains("shop-db: will run app:1 (sha256:"), "{printed}");
-    assert!(said.contains("to undo only the last change of mounted files"), "{said}");
+    assert!(said.contains("to undo only the last change of settings or mounted files"), "{said}");
     assert_eq!(state(), "v1 0 a precious");
 
     // New code is an update of its own.

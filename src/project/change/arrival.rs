@@ -40,7 +40,8 @@ pub(super) async fn observe(
 ) -> anyhow::Result<Option<Arrival>> {
     let engine = moving.session().map(|session| session.info.name.clone());
     let Some(inbound) = &mut moving.inbound else { return Ok(None) };
-    let (earlier, _) = Move::before_arrival(seen.record.clone(), !stack.vms(&[])?.is_empty(), &seen.catalogue);
+    let record = seen.record.clone().and_then(Move::after_departure);
+    let (earlier, _) = Move::before_arrival(record, !stack.vms(&[])?.is_empty(), &seen.catalogue);
     inbound.check(stack, earlier.as_ref()).await?;
     Ok(Some(Arrival {
         engine: engine?,

@@ -159,10 +159,14 @@ impl Stack<'_> {
     async fn arriving(
         &self,
         session: &Session,
-        changed: Option<BTreeSet<String>>,
+        (changed, leaving): (Option<BTreeSet<String>>, &BTreeSet<String>),
         first: &FirstUp<'_>,
     ) -> anyhow::Result<BTreeSet<String>> {
-        let (project, name, record) = (self.project, &self.project.name, self.own_move().await?);
+        let (project, name, mut record) = (self.project, &self.project.name, self.own_move().await?);
+        // A command with services that are `leaving` finishes such a move first.
+        if !leaving.is_empty() {
+            record = record.and_then(Move::after_departure);
+        }
         let mut arriving = match &record {
             Some(record @ Move { phase: Phase::Left { .. }, .. }) => return Err(record.unfinished_departure(name)),
             Some(record) if !record.has_arrived() => {
@@ -246,7 +250,11 @@ impl Moving {
         check(project, project.services.values())?;
         let session = &*moving.session.insert(Session::open(project)?);
         let changed = (options.from_docker != FromDocker::All).then_some(arriving);
-        let arriving = runtime.block_on(stack.context("a move needs a cluster")?.arriving(session, changed, &first))?;
+        let arriving = runtime.block_on(stack.context("a move needs a cluster")?.arriving(
+            session,
+            (changed, &moving.leaving),
+            &first,
+        ))?;
         images.keep_moved(project);
         if options.from_docker == FromDocker::All {
             let staying =

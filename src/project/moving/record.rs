@@ -63,6 +63,11 @@ impl Move {
         Move { phase: Phase::Moved, engine: engine.into(), services, containers, volumes, aside, others }
     }
 
+    /// The record once a move out is finished, if this is one whose last steps are missing.
+    pub(crate) fn after_departure(self) -> Option<Move> {
+        if matches!(self.phase, Phase::Left { .. }) { self.others.map(|others| *others) } else { Some(self) }
+    }
+
     /// What a new move in finds in the project's `record`: an attempt that it replaces, and what earlier moves have
     /// brought in. A move of which lockstep has neither VMs nor volumes left counts as such an attempt.
     pub(crate) fn before_arrival(

@@ -151,6 +151,9 @@ pub(crate) async fn local(
             for service in project.services.values() {
                 local.image_volumes.insert(service.name.clone(), image_volumes::of_image(project, service)?);
             }
+            if !scope.in_docker.is_empty() {
+                local.docker_volumes = stack.ask_docker(Engine::volumes).await?.into_iter().map(|it| it.name).collect();
+            }
         }
         Order::Down(_) | Order::Stop { .. } | Order::Remove { .. } => {}
     }

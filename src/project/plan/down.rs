@@ -252,7 +252,8 @@ impl Planner<'_> {
         if !scope.in_docker.is_empty() {
             let (services, grace) = (scope.in_docker.clone(), options.grace);
             let present = services.iter().filter(|it| self.seen.containers_of(it).next().is_some()).cloned().collect();
-            let volumes = options.deletes_volumes.then(|| volumes_in_docker(project, &services));
+            let volumes =
+                options.deletes_volumes.then(|| &volumes_in_docker(project, &services) & &local.docker_volumes);
             self.then(InDocker::Clear { services, present, volumes, grace });
         }
         networks.into_iter().for_each(|network| self.remove_network(network, is_for_all, links));

@@ -94,6 +94,8 @@ pub(crate) struct Local {
     pub changed_files: BTreeMap<String, String>,
     /// For each service, the volumes for the `VOLUME`s of the image that this computer has for it.
     pub image_volumes: BTreeMap<String, Vec<String>>,
+    /// The names of Docker's volumes.
+    pub docker_volumes: BTreeSet<String>,
 }
 
 impl Plan {

@@ -84,7 +84,7 @@ impl Preview {
     fn add_for_vm(&mut self, vm: &str, action: &OnVm) {
         let has = |services: &[String]| (!services.is_empty()).then(|| format!("with {}", listed(services)));
         match action {
-            OnVm::SendImage => self.add("send", "image", vm, ["to the hosts that lack it".into()]),
+            OnVm::SendImage => self.add("send", "image", vm, None),
             OnVm::RenewFiles { path } => self.add("update", "VM", vm, [format!("it gets a new copy of {path}")]),
             OnVm::ReleasePorts(ports) => {
                 self.add("update", "VM", vm, ports.iter().map(|port| format!("another VM gets its port {port}")));
@@ -215,7 +215,7 @@ impl Preview {
             InDocker::Clear { present, volumes, .. } => {
                 self.add_each("remove", "container", present);
                 for volume in volumes.iter().flatten() {
-                    self.add("delete", "volume", volume, ["in Docker, with all its data, if that has it".into()]);
+                    self.add("delete", "volume", volume, ["in Docker, with all its data".into()]);
                 }
             }
             InDocker::Record(_)
@@ -298,11 +298,17 @@ impl Preview {
     }
 }
 
-/// The differences between two specifications, without the terms of VMs.
+/// The differences between two specifications, without those that only repeat others in the terms of VMs.
 fn explained(changes: &[String]) -> impl Iterator<Item = String> {
-    let explain = |line: &String| match line.strip_prefix("image files: ") {
-        Some(_) => "the files of an image or a mount have changed".into(),
-        None => line.clone(),
-    };
-    changes.iter().map(explain)
+    let has = |setting: &str| changes.iter().any(|line| line.contains(setting));
+    let (has_volume, has_image) = (has("volume: "), has("image: "));
+    changes.iter().filter_map(move |line| match line.split_once(": ") {
+        Some(("disk", _)) if has_volume => None,
+        Some(("root" | "image files", _)) if has_image => None,
+        Some(("compose-service", _)) => None,
+        Some(("image files", _)) => Some("the files of an image or a mount have changed".into()),
+        Some(("memory mib", sizes)) => Some(format!("memory: {sizes} MiB")),
+        Some(("net", _)) => Some("its networks or its names in them have changed".into()),
+        Some(_) | None => Some(line.clone()),
+    })
 }

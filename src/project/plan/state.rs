@@ -65,7 +65,8 @@ impl Observed {
         let Some(state) = self.view.vms.get(vm).filter(|state| !self.is_down(state)) else { return false };
         let program = state.program();
         match self.active.get(vm) {
-            _ if program.containers.is_empty() => true,
+            // The service may only join the VM at its next boot.
+            _ if program.containers.is_empty() => program.own_service().is_none_or(|own| own.name == service),
             Some(active) => active.contains(service),
             None => program.started.iter().any(|started| started == service) && !program.is_job(service),
         }

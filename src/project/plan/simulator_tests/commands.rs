@@ -114,7 +114,9 @@ fn wanted(world: &World, project: &Project, options: &Up) -> anyhow::Result<Want
 
 /// As `Moving::of_up`, for the services that move in.
 fn moves_in(world: &World, project: &Project, wanted: &Wanted, options: &Up) -> anyhow::Result<Moves<'static>> {
-    let (vms, record) = (crate::vms_in(project, &world.view, &[])?, world.record.as_ref());
+    let departs = !leaving(world, project, &wanted.selection.in_docker).is_empty();
+    let record = world.record.clone().and_then(|record| if departs { record.after_departure() } else { Some(record) });
+    let (vms, record) = (crate::vms_in(project, &world.view, &[])?, record.as_ref());
     let planned = BTreeSet::from_iter(wanted.vms.iter().flat_map(|vm| vm.services.clone()));
     let (earlier, arrived) = Move::before_arrival(record.cloned(), !vms.is_empty(), &world.catalogue);
     let unfinished = record.filter(|record| !record.has_arrived());
@@ -185,7 +187,8 @@ pub fn run(world: &mut World, project: &Project, command: &Command, conditions: 
     let plan = match command {
         Command::Order(order) => {
             let scope = scope(project, &in_docker.iter().cloned().collect(), order)?;
-            plan::order(project, &observe(world, project, &scope), (&scope, &Local::default()), order)?
+            let local = Local { docker_volumes: world.in_docker.keys().cloned().collect(), ..Local::default() };
+            plan::order(project, &observe(world, project, &scope), (&scope, &local), order)?
         }
         Command::Up(options) => {
             let wanted = &up.insert((wanted(world, project, options)?, options)).0;

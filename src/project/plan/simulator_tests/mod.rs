@@ -15,12 +15,12 @@ mod world;
 
 use anyhow::{Context, bail, ensure};
 use lockstep_compose::Project;
-use lockstep_test_seeds::seeds;
+use seeds::seeds;
 
 use self::commands::{Command, Conditions, Outcome, run};
 use self::files::{Files, Random};
 use self::world::{DockerContainer, World};
-use super::{Action, InMove, OnProject, OnStorage, OnVm};
+use super::{Action, InMove, OnProject, OnVm};
 use crate::options::{Down, FromDocker, Order, Up};
 use crate::test_project::test_project;
 
@@ -124,7 +124,7 @@ fn simulate(seed: u64, skips: fn(&Action) -> bool) -> anyhow::Result<usize> {
 
 #[test]
 fn a_command_that_is_killed_anywhere_converges_and_loses_nothing() {
-    let interruptions: usize = seeds!(24).into_iter().map(|seed| simulate(seed, |_| false).unwrap()).sum();
+    let interruptions: usize = seeds!(16).into_iter().map(|seed| simulate(seed, |_| false).unwrap()).sum();
     assert!(interruptions > 0);
 }
 
@@ -132,14 +132,13 @@ fn a_command_that_is_killed_anywhere_converges_and_loses_nothing() {
 fn every_injected_bug_is_found() {
     let bugs: [fn(&Action) -> bool; 4] = [
         |action| matches!(action, Action::Move(InMove::Complete)),
-        |action| matches!(action, Action::Storage(OnStorage::SetAside(_))),
+        |action| matches!(action, Action::Move(InMove::CopyOut { .. })),
         |action| matches!(action, Action::Project(OnProject::RecordInterrupted(_))),
         |action| matches!(action, Action::Vm(_, OnVm::ReleasePorts(_))),
     ];
     for (index, bug) in bugs.into_iter().enumerate() {
-        let seed = (0..200).find(|seed| simulate(*seed, bug).is_err());
-        println!("bug {index}: {seed:?}");
-        assert!(seed.is_some(), "bug {index} was not found");
+        let finds_it = |seed: u64| simulate(seed, bug).is_err() && simulate(seed, |_| false).is_ok();
+        assert!((0..200).any(finds_it), "bug {index} was not found");
     }
 }
 

@@ -346,7 +346,8 @@ impl Run<'_> {
                 self.write(|world| {
                     ensure!(vms.iter().all(|vm| world.is_down(vm)), "something has started a service");
                     let writes = world.in_store[&world.catalogue.volume(volume)?.number].1;
-                    Ok(drop(world.in_docker.insert(volume.clone(), writes)))
+                    world.in_docker.insert(volume.clone(), writes);
+                    Ok(())
                 })
             }),
             InMove::Forget => {

@@ -11,6 +11,7 @@ use lockstep_operations::protect::{check_conflicts, check_holder, choose_hosts};
 use lockstep_operations::services::marked;
 use lockstep_spec::VmSpec;
 use lockstep_store::catalogue::{Catalogue, NodeRecord};
+use lockstep_store::growth::INITIAL_BYTES;
 
 use super::files::volume_of;
 use crate::engines::Recorded;
@@ -104,7 +105,7 @@ impl World {
     }
 
     pub fn create_volume(&mut self, name: &str, data: (String, u64)) -> anyhow::Result<u64> {
-        self.catalogue.create(name, 1 << 30, &[1])?;
+        self.catalogue.create(name, INITIAL_BYTES, &[1])?;
         let number = self.catalogue.volume(name)?.number;
         self.in_store.insert(number, data);
         Ok(number)
