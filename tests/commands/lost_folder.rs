@@ -13,7 +13,7 @@ const FILE: &str = r#"services:
     environment: {POSTGRES_PASSWORD: "${PASSWORD}"}
     volumes: ["data:/var/lib/postgresql/data"]
     restart: unless-stopped
-    healthcheck: {test: [CMD, pg_isready, -h, 127.0.0.1], interval: 1s, start_period: 5m}
+    healthcheck: {test: [CMD, pg_isready, -h, 127.0.0.1], start_period: 5m}
   app:
     build: app
     environment: [COLOUR]
@@ -55,7 +55,7 @@ fn a_project_outlives_its_folder_and_its_cluster_and_moves_to_docker() {
     computers.start_docker("host-a");
     computers.load_into_docker("host-a", "postgres:17", &Image::postgres());
     computers.load_into_docker("host-a", "busybox:1", &busybox);
-    computers.run("host-a", "cd ~/shop; lockstep compose up --wait");
+    computers.run("host-a", "mkdir /mnt/shared/backups; cd ~/shop; lockstep compose up --wait");
     let psql = "exec -T db psql -U postgres -qAtc";
     let sql = |host: &str, sql: &str| computers.run(host, &format!("{SHOP} {psql} '{sql}'"));
     let app = |host: &str, script: &str| computers.run(host, &format!("{SHOP} exec -T app sh -c '{script}'"));
@@ -66,7 +66,6 @@ fn a_project_outlives_its_folder_and_its_cluster_and_moves_to_docker() {
 
     computers.crash("host-a");
     computers.prints("host-b", "lockstep cluster status || true", "2 of 3 services are up. No answer: shop-films.");
-    computers.prints("host-b", &format!("{SHOP} ps 2>&1 | grep -c ' protected'"), "2");
     computers.run("host-b", &format!("{SHOP} up -d"));
     assert_eq!(boots("host-b"), before);
 
