@@ -114,7 +114,8 @@ fn a_copy_has_what_has_changed_after_its_drafts() {
 #[test]
 fn holes_are_not_read() {
     let place = Place::with(
-        "mkdir from back; cd from; for n in 1 2 3 4; do echo first >$n; truncate -s 1T $n; echo last >>$n; truncate -s 2T $n; done",
+        "mkdir from back; cd from
+         for n in 1 2 3 4; do echo first >$n; truncate -s 1T $n; echo last >>$n; truncate -s 2T $n; done",
     );
     place.copy(&place.layout("from"), "", &place.layout("back"));
     let found = place.shell("cd back; head -c 6 4; dd if=4 bs=1 skip=1T count=5; stat -c %s 4");

@@ -1,7 +1,8 @@
 //! A real Docker Engine with Compose, on one of the [`Computers`]. `scripts/install-test-tools` brings its programs.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use crate::computers::Computers;
 use crate::registry::Image;
@@ -15,6 +16,10 @@ pub enum Engine {
     Old,
 }
 
+fn target() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target")
+}
+
 impl Computers {
     /// Installs a recent Docker on a computer, and starts its engine. After a crash, call it again. On the computer,
     /// `engine stop` and `engine start` do what they say.
@@ -24,7 +29,21 @@ impl Computers {
 
     /// Like `start_docker`, with this engine.
     pub fn start_engine(&self, computer: &str, engine: Engine) {
-        let (target, home) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target"), self.home(computer));
+        self.install_docker(computer, engine);
+        self.run(computer, "engine start");
+    }
+
+    /// Lets Podman answer at Docker's socket. Returns the `cgroup_parent` that its containers must have.
+    pub fn start_podman(&self, computer: &str) -> String {
+        self.install_docker(computer, Engine::Recent);
+        let (from, to) = (target().join("conda/podman/."), self.home(computer).join("podman"));
+        let copy = |options| Command::new("cp").arg(options).args([&from, &to]).status().is_ok_and(|it| it.success());
+        assert!(copy("-al") || copy("-a"), "scripts/install-test-tools has run");
+        self.run(computer, "engine podman").trim().into()
+    }
+
+    fn install_docker(&self, computer: &str, engine: Engine) {
+        let (target, home) = (target(), self.home(computer));
         let programs = target.join(if engine == Engine::Recent { "docker/recent/bin" } else { "docker/bin" });
         let programs = fs::read_dir(programs).expect("scripts/install-test-tools has run");
         let programs = programs.map(|entry| entry.expect("an entry").path());
@@ -39,7 +58,6 @@ impl Computers {
                 linked.or_else(|_| fs::copy(&program, &installed).map(drop)).expect("room for the program");
             }
         }
-        self.run(computer, "engine start");
     }
 
     /// Gives that engine an image, which no registry need have.

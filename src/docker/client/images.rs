@@ -21,8 +21,8 @@ use super::{Container, Engine, Image, printed};
 const EXPORT_LABEL: &str = "lockstep.export";
 
 impl Engine {
-    /// The image of a container, among the `known` ones. The containerd image store drops an image when a build takes its
-    /// tag, even if nothing but an attestation differs. The new image then has the container's manifest too.
+    /// The image of a container, among the `known` ones. The containerd image store drops an image when a build takes
+    /// its tag, even if nothing but an attestation differs. The new image then has the container's manifest too.
     pub fn image_of<'a>(&self, container: &Container, known: &'a [Image]) -> anyhow::Result<Option<&'a Image>> {
         if let Some(image) = known.iter().find(|image| image.id == container.image) {
             return Ok(Some(image));

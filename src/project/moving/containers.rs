@@ -62,7 +62,7 @@ pub(crate) fn check_engine(info: &Info, containers: &Containers) -> anyhow::Resu
     ensure!(
         !info.is_podman() || containers.is_empty(),
         "the engine is Podman, which cannot keep a stopped container from starting again on old data. First remove the \
-         containers, which keeps their volumes: {} down",
+         containers, which keeps their volumes, but not their host names: {} down",
         docker_compose()
     );
     Ok(())

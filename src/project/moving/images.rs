@@ -54,8 +54,8 @@ fn in_docker<'a>(
     );
     engine.image_of(container, known)?.map(Some).with_context(|| {
         format!(
-            "Docker no longer has the image that its container runs. First give that the image which is {} now: {} up -d \
-             --force-recreate {}",
+            "Docker no longer has the image that its container runs. First give that the image which is {} now: \
+             {} up -d --force-recreate {}",
             service.image,
             docker_compose(),
             service.name

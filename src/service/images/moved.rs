@@ -103,8 +103,8 @@ impl Images {
         self.store.add(&Pulled { name: own_name.to_string(), ..image })
     }
 
-    /// Gives a service the image with this ID. If the store lacks it, `read` gets its files, with a directory for temporary
-    /// ones.
+    /// Gives a service the image with this ID. If the store lacks it, `read` gets its files, with a directory for
+    /// temporary ones.
     pub fn adopt(
         &self,
         service: &Service,

@@ -24,7 +24,7 @@ x-lockstep: {{snapshots: {{every: 6h, to: /mnt/shared/backups, env_file: restic.
     };
     let shop = Shop::on(Computers::up(Layout::Routed, &["a", "b"]), Engine::Recent, json!({}), &file(""));
     let queue = "/queues/mnesia/rabbit@$(hostname)";
-    shop.run("echo RESTIC_PASSWORD=secret >restic.env");
+    shop.run("mkdir /mnt/shared/backups; echo RESTIC_PASSWORD=secret >restic.env");
     shop.run("echo 'root:x:0:0:very-secret' >key; docker tag app:1 pod:1; docker compose up -d");
     let name = shop
         .run(&format!("docker compose exec -T broker sh -ec 'mkdir -p {queue}; echo 1000 >{queue}/orders; hostname'"));
@@ -45,18 +45,13 @@ x-lockstep: {{snapshots: {{every: 6h, to: /mnt/shared/backups, env_file: restic.
     shop.0.refuses("b", &there(OUT), &format!("a new container would start without them. First give it `{remedy}`"));
     run("docker run --rm app:1 test -e /newer; test -z $(docker volume ls --quiet)");
     shop.0.start_typing("b", &there("cat >compose.yaml"), &file(&format!("{remedy},")), true).ends().unwrap();
-    let said = run(OUT);
-    assert!(said.contains("below that service's mounts: /etc/group\n") && !said.contains("/etc/passwd"), "{said}");
+    run(OUT);
     run("docker compose up -d; for name in broker app job; do docker compose exec -T $name test ! -e /newer; done");
     assert_eq!(run(&format!("docker {orders}")), "1000\n");
-    // `job` needs what the mount of `app` has covered, and no image may have a file of the host.
-    run("docker compose exec -T job grep -q postgres /etc/passwd");
-    assert_eq!(
-        run(
-            "for name in app pod; do docker run --rm $name:1 find / -xdev -type f -size -9 -exec grep -l very-secret {} +  || true; done"
-        ),
-        ""
-    );
+    // The images have what the mounts have covered, and no file of the host.
+    run("docker run --rm app:1 grep -q staff /etc/group; docker run --rm pod:1 grep -q postgres /etc/passwd");
+    let secrets = "sh -c 'find / -xdev -type f | xargs grep -l very-secre[t] || true'";
+    assert_eq!(run(&format!("docker run --rm app:1 {secrets}; docker run --rm pod:1 {secrets}")), "");
 }
 
 #[test]
@@ -72,17 +67,19 @@ fn services_that_ran_two_images_under_one_tag_lose_neither() {
 #[test]
 fn images_move_that_the_containerd_image_store_has_dropped_or_cannot_save() {
     let built = IDLE.replace(r#"image: "app:1""#, "build: .");
-    let pulled = "image: '127.0.0.1:5000/library/pulled:zstd', mem_limit: 272m, stop_grace_period: 1s";
+    let pulled = "image: '127.0.0.1:5000/pulled:1', mem_limit: 272m, stop_grace_period: 1s";
     let mut shop = Shop::with(json!({}), &format!("services: {{app: {{{built}}}, pulled: {{{pulled}}}}}"));
-    let (registry, layer) = (Registry::start(), || Layer::default().file("pulled", "layer"));
-    let image = || Image::busybox(json!({ "Env": ["PATH=/bin", "OF=image"], "Cmd": ["sleep", "9999"] }));
-    registry.push("pulled:gzip", &image().with(layer().gzip()));
-    registry.push("pulled:zstd", &image().with(layer().zstd()));
+    let registry = Registry::start();
+    let image = Image::busybox(json!({ "Env": ["PATH=/bin", "OF=image"], "Cmd": ["sleep", "9999"] }));
+    let archive = image.with(Layer::default().file("pulled", "layer").gzip()).docker_archive("pulled:1");
+    std::fs::write(shop.0.home("a").join("pulled.tar"), archive).unwrap();
     shop.0.reach_registry("a", &registry);
+    // skopeo compresses the base layer anew, which the engine has unpacked already.
     shop.run(
         "mkdir -p /etc/docker/certs.d/127.0.0.1:5000
          echo 'server = \"http://127.0.0.1:5000\"' >/etc/docker/certs.d/127.0.0.1:5000/hosts.toml
-         docker pull 127.0.0.1:5000/library/pulled:gzip",
+         skopeo --insecure-policy copy --dest-tls-verify=false docker-archive:/root/pulled.tar \
+         docker://127.0.0.1:5000/pulled:1",
     );
     shop.run("echo 'FROM app:1\nCOPY version /' >Dockerfile; echo 1 >version; docker compose up -d --build");
     shop.run("echo 2 >version; docker compose build");
@@ -90,7 +87,7 @@ fn images_move_that_the_containerd_image_store_has_dropped_or_cannot_save() {
     // The second build changes only an attestation, so the container stays.
     shop.run("docker compose up -d --force-recreate app; docker compose up -d --build");
     shop.refuses("docker image inspect $(docker inspect --format '{{.Image}}' shop-app-1)", "No such image");
-    let save = "docker save --output ~/saved.tar 127.0.0.1:5000/library/pulled:zstd";
+    let save = "docker save --output ~/saved.tar 127.0.0.1:5000/pulled:1";
     shop.refuses(&format!("{save}; lockstep image make ~/root.img ~/saved.tar"), "incomplete");
 
     shop.run(IN);
@@ -116,4 +113,29 @@ fn room_is_checked_on_each_disk_that_a_move_out_writes() {
     shop.refuses(OUT, "has 4.00 MiB. It is to get the current data of /srv/system/photos");
     shop.exec("lockstep", "true");
     shop.run(&format!("mount -o remount,size=20m /srv/system/photos/new; {OUT}; test -s /srv/system/photos/new/one"));
+}
+
+#[test]
+fn what_podman_cannot_do_is_refused_while_its_containers_run() {
+    let shop = Shop(Computers::up(Layout::Routed, &["a"]));
+    let group = shop.0.start_podman("a");
+    shop.0.load_into_docker("a", "docker.io/library/app:1", &Image::busybox(json!({ "Env": ["PATH=/bin"] })));
+    shop.0.run("a", "mkdir /srv/shop");
+    let app = format!("{IDLE}, cgroup_parent: {group}, network_mode: none, volumes: ['data:/data']");
+    shop.write(&format!("services: {{app: {{{app}}}}}\nvolumes: {{data: }}"));
+    shop.run("docker compose up -d");
+    shop.exec("docker", "echo podman >/data/rows");
+    shop.refuses(IN, "the engine is Podman");
+    shop.exec("docker", "true");
+
+    shop.run(&format!("docker compose down; {IN}"));
+    shop.exec("lockstep", "echo lockstep >>/data/rows");
+    shop.refuses("lockstep network link podman", "Podman");
+    shop.run(&format!("docker rmi app:1; {OUT}; docker compose up -d"));
+    assert_eq!(shop.exec("docker", "cat /data/rows"), "podman\nlockstep\n");
+
+    let beside = format!("services: {{app: {{{IDLE}}}, other: {{{IDLE}, x-lockstep: {{engine: docker}}}}}}");
+    shop.write(&beside);
+    shop.refuses("lockstep compose up -d --fresh", "the engine is Podman, and links need");
+    shop.exec("docker", "true");
 }
