@@ -18,7 +18,7 @@ const COMPOSE: &str = "lockstep compose -p shop";
 /// An `up` that has the lock, and its process.
 fn hold(computers: &Computers, computer: &str) -> (Terminal, String) {
     let mut up = computers.start(computer, &format!("cd; echo pid $$; exec {COMPOSE} up -d"));
-    up.line_with("waiting for `db` to be healthy");
+    up.line_with("waiting for `shop-db` to be healthy");
     let pid = up.line_with("pid ").replace("pid ", "");
     (up, pid.trim().into())
 }
