@@ -11,7 +11,8 @@ pub fn staged_name(volume: &str) -> String {
 }
 
 /// Gives volumes new names, all or none. One that has such a name already is kept under another. The machine logs of
-/// these `vms` are deleted, because their memory fits only the replaced data.
+/// these `vms` end, because their memory fits only the replaced data. They are not deleted: a VM without an earlier log
+/// cannot boot while a host is down.
 pub async fn replace(known: &Known, renames: Vec<(Option<String>, String)>, vms: Vec<String>) -> anyhow::Result<()> {
     // If the answer to a change is lost, the next attempt may find its work.
     let before = known.newest();
@@ -32,7 +33,7 @@ pub async fn replace(known: &Known, renames: Vec<(Option<String>, String)>, vms:
             }
             old.iter().try_for_each(|old| new.catalogue.rename(old, name))?;
         }
-        vms.iter().for_each(|vm| _ = new.catalogue.delete_log(vm));
+        new.catalogue.logs.iter_mut().filter(|(vm, _)| vms.contains(vm)).for_each(|(_, log)| log.has_ended = true);
         Ok(kept)
     });
     kept.await?.iter().for_each(|(name, aside)| note!("the former volume `{name}` is kept as `{aside}`"));
