@@ -291,7 +291,8 @@ fn a_network_is_replaced_although_docker_compose_has_left_a_second_one_of_its_na
         let services = format!("vault: {{{SERVER}}}, films: {{{SERVER}, {IN_DOCKER}}}");
         format!("services: {{{services}}}\nnetworks: {{default: {{labels: [{label}]}}}}")
     };
-    let shop = Shop::alone(&file("one"));
+    // A recent engine refuses a second network of a name.
+    let shop = Shop::with_engine(Computers::up(Layout::Routed, &["a"]), Engine::Old, &file("one"));
     shop.run(UP);
     shop.exec("vault", "echo vault >/data/name");
     // Docker Compose sends this request in some runs, although it has failed to remove the old network.
