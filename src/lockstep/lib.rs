@@ -26,6 +26,7 @@
 //! | [`lockstep_agent`] | the daemons of a host, and how hosts join and leave |
 //! | [`lockstep_health`] | says what is wrong: findings, notifications, the web page and the metrics |
 //! | `lockstep_service` | turns a Compose service into a VM's settings, and says whether it can work there |
+//! | `lockstep_plan` | turns a Compose project and one observation into steps, or into a refusal |
 //! | `lockstep_project` | runs a Compose project, and moves it from and to Docker |
 //! | [`lockstep_admin`] | upgrades, the search for a name, and pruning |
 //! | [`lockstep_testbed`] | starts hosts, pairs and clients on one machine, for the demo, the benchmarks and the tests |

@@ -8,23 +8,14 @@ use anyhow::{Context, bail, ensure};
 use lockstep_backup::export::{self, Manifest};
 use lockstep_backup::files::{self, StoredFiles};
 use lockstep_cluster::local_system::interruptible::until_signal;
-use lockstep_compose::Project;
 use lockstep_hypervisor::output::print;
 use lockstep_operations::volumes::staged_name;
+use lockstep_plan::{check_unnamed, is_of};
 use lockstep_store::transfer::Transfer;
 
 use super::Stack;
-use super::inventory::{Inventory, check_unnamed, delete_volumes};
+use super::inventory::{Inventory, delete_volumes};
 use super::origin::Directory;
-
-/// Whether the files declare this volume, or it is the project's for a directory or for an image's `VOLUME`.
-pub(super) fn is_of(project: &Project, volume: &str) -> bool {
-    let is_hash = |text: &str| text.len() == 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let is_anonymous = |service| volume.strip_prefix(&format!("{}_{service}_", project.name)).is_some_and(is_hash);
-    project.volumes.values().any(|declared| declared.name == volume)
-        || Project::split_directory_volume(volume).is_some_and(|(owner, _)| owner == project.name)
-        || project.services.keys().any(is_anonymous)
-}
 
 impl Stack<'_> {
     fn directories(&self) -> impl Iterator<Item = Directory<'_>> {

@@ -2,50 +2,18 @@
 //! must choose.
 
 use std::collections::BTreeSet;
-use std::path::{Component, Path, PathBuf};
-use std::str::FromStr;
+use std::path::{Path, PathBuf};
 
 use anyhow::{bail, ensure};
 use lockstep_cluster::local_system::invocation::COMPOSE;
 use lockstep_compose::Service;
+use lockstep_plan::{DataChoice, check_unnamed};
 use lockstep_service::names::shown;
 
 use super::Stack;
 use super::identity::Location;
-use super::inventory::{Candidate, Inventory, check_unnamed};
+use super::inventory::{Candidate, Inventory};
 use super::origin::{Directory, copied_directories};
-
-/// Stands for the files that the directory has on this computer.
-const HOST: &str = "host";
-
-/// Where the data of a directory come from: a value of `--data-from`.
-#[derive(Clone, Debug)]
-pub struct DataChoice {
-    pub(super) directory: PathBuf,
-    /// `None`: [`HOST`].
-    pub(super) volume: Option<String>,
-}
-
-impl FromStr for DataChoice {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let parts = text.rsplit_once('=').filter(|(directory, source)| !directory.is_empty() && !source.is_empty());
-        let (directory, source) = parts.ok_or("write it as DIR=VOLUME or DIR=host, for example ./data=host")?;
-        Ok(DataChoice { directory: directory.into(), volume: (source != HOST).then(|| source.into()) })
-    }
-}
-
-impl DataChoice {
-    /// The choice's directory as the project has it: absolute, and without `..`.
-    pub(super) fn path(&self, project: &Path) -> PathBuf {
-        let mut path = PathBuf::new();
-        for part in project.join(&self.directory).components() {
-            if part == Component::ParentDir { _ = path.pop() } else { path.push(part) }
-        }
-        path
-    }
-}
 
 fn option(shown: &str, source: &str) -> String {
     format!("--data-from {}={source}", shlex::try_quote(shown).unwrap_or(shown.into()))
@@ -58,7 +26,10 @@ fn question(shown: &str, candidates: &[Candidate]) -> String {
         format!("The volume `{volume}` {reason}{choice}. ")
     };
     let listed = String::from_iter(candidates.iter().map(describe));
-    format!("{shown} may get stale or foreign data. {listed}{} takes the files of this computer.", option(shown, HOST))
+    format!(
+        "{shown} may get stale or foreign data. {listed}{} takes the files of this computer.",
+        option(shown, DataChoice::HOST)
+    )
 }
 
 /// What the user's choices change.

@@ -15,6 +15,7 @@ use lockstep_image::extended::has_acl;
 use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_operations::volumes;
 use lockstep_operations::volumes::{least_used, unreachable, wait_for_chain};
+use lockstep_plan::{DataChoice, DirectoryCopy};
 use lockstep_service::names::shown;
 use lockstep_store::catalogue::Known;
 use lockstep_store::chain::storage::BLOCK_BYTES;
@@ -23,7 +24,7 @@ use lockstep_store::transfer::{Check, Image, Transfer};
 use lockstep_tree::contents::Contents;
 
 use super::Stack;
-use super::data_choice::{DataChoice, Decisions};
+use super::data_choice::Decisions;
 use super::inventory::Inventory;
 use super::notices::Notices;
 use super::origin::{Directory, Origin, copied_directories, is_blank};
@@ -188,15 +189,6 @@ impl Stack<'_> {
         }
         Ok(())
     }
-}
-
-/// A directory whose volume is still to be made.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct DirectoryCopy {
-    pub volume: String,
-    /// The directory, as the user would write it.
-    pub shown: String,
-    pub bytes: u64,
 }
 
 /// What the directories of some services need before those start. Finding that out changes nothing.

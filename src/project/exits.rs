@@ -5,8 +5,9 @@ use std::time::Duration;
 use anyhow::Context;
 use lockstep_abi::exec::pod::Phase;
 use lockstep_docker::api::exit_code;
+use lockstep_plan::is_job;
 
-use super::{Stack, is_job, pod};
+use super::{Stack, pod};
 
 /// The time between two polls. A pod's kernel must be asked.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -13,6 +13,7 @@ use lockstep_hypervisor::process::runtime;
 use lockstep_image::reference::{Reference, Version};
 use lockstep_image::store::{Pulled, Store};
 use lockstep_operations::lone;
+use lockstep_plan::Selection;
 use lockstep_service::compatibility;
 use lockstep_service::images::Images;
 use lockstep_service::names::group_of;
@@ -20,7 +21,6 @@ use lockstep_service::settings::check::check;
 use lockstep_store::catalogue::Known;
 
 use super::Stack;
-use super::engines::selection::Selection;
 use super::origin::is_blank;
 
 /// The services that a command is about to give their first VMs.

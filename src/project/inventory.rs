@@ -3,13 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use anyhow::bail;
 use lockstep_cluster::records::table::{Table, directories};
-use lockstep_cluster::state::View;
 use lockstep_compose::Project;
 use lockstep_hypervisor::output::print;
 use lockstep_operations::volumes::replace::{SET_ASIDE, replace};
-use lockstep_operations::volumes::{self, owners};
+use lockstep_operations::volumes::{self};
 use lockstep_service::names::{own_name, vm_name};
 use lockstep_store::catalogue::{Catalogue, Known};
 
@@ -39,14 +37,6 @@ pub(super) struct Inventory<'a> {
 
 fn table(stack: &Stack<'_>) -> Table<u64, Identity> {
     directories(&stack.managed.writer.sessions)
-}
-
-/// Fails if a VM would miss this volume under its present name.
-pub(crate) fn check_unnamed(view: &View, volume: &str) -> anyhow::Result<()> {
-    let Some(vm) = owners::named_by(view, volume) else { return Ok(()) };
-    let project = super::project_of(&view.vms[vm]);
-    let command = project.map_or_else(|| format!("rm {vm}"), |project| format!("compose -p {project} down"));
-    bail!("the VM `{vm}` has the volume `{volume}`, so nothing was changed. First run: lockstep {command}")
 }
 
 /// Deletes those of these volumes that exist, unless a VM needs one.

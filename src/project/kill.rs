@@ -2,10 +2,11 @@
 
 use lockstep_abi::exec::pod::SIGNAL;
 use lockstep_hypervisor::output::print;
+use lockstep_plan::{is_left_out, together};
 use nix::libc::SIGKILL;
 
+use super::Stack;
 use super::listing::{Listed, State};
-use super::{Stack, is_left_out, together};
 
 impl Stack<'_> {
     /// Sends a signal to the programs of the `named` services, or of all. Returns whether any ran.

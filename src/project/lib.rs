@@ -1,16 +1,14 @@
 //! Runs a Compose project. Each service is a VM of the agents, or a container in a pod. The VM's specification names
 //! its services.
 //!
-//! A command that changes a project takes its lock, observes the cluster and Docker once, turns that into a plan, and
-//! applies the plan.
+//! A command that changes a project takes its lock, observes the cluster and Docker once, has [`lockstep_plan`] turn
+//! that into a plan, and applies it.
 //!
 //! | module | what is in it |
 //! | --- | --- |
 //! | `change` | those commands |
-//! | `options` | what the user asks of them |
 //! | `observe` | reads what a plan depends on |
-//! | `plan` | turns that into steps, or into a refusal, without any I/O |
-//! | `apply` | carries the steps out |
+//! | `apply` | carries a plan's steps out |
 //! | [`one_off`] | the container of a `run` or `cp` |
 //! | `directories` | copies writable directories of the host into volumes |
 //! | `growth` | lifts the limit of a volume whose `size` is gone |
@@ -71,9 +69,7 @@ pub mod moving;
 mod notices;
 mod observe;
 pub mod one_off;
-mod options;
 mod origin;
-mod plan;
 mod pod;
 mod ports;
 pub mod processes;
@@ -87,13 +83,11 @@ pub mod used_images;
 mod vms;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::iter::repeat;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 pub use change::up::up;
-pub use data_choice::DataChoice;
 pub use directories::describe_copies;
 pub use first_up::FirstUp;
 use lockstep_arbiter::uri::ArbiterUri;
@@ -101,13 +95,11 @@ use lockstep_backup::safeguard::Safeguard;
 use lockstep_backup::snapshots::Owner;
 use lockstep_cluster::local_system::invocation::COMPOSE;
 use lockstep_cluster::state::{View, Vm};
-use lockstep_compose::{Condition, Project, Service};
+use lockstep_compose::{Condition, Project};
 use lockstep_docker::client as docker;
-use lockstep_hypervisor::process::GRACE;
 use lockstep_operations::lone;
 use lockstep_operations::orders::Managed;
-pub use options::{Down, FromDocker, Mode, Order, Rollback, Up};
-pub use plan::{Line, Preview};
+use lockstep_plan::{grace_of, project_of, vms_in};
 
 /// A project, and the cluster in which it runs.
 pub struct Stack<'a> {
@@ -131,59 +123,6 @@ pub struct Stack<'a> {
     engine: OnceLock<docker::Engine>,
 }
 
-/// The services of this project that a VM has from its next boot on.
-fn services_of(project: &Project, vm: &Vm) -> Vec<String> {
-    let program = vm.next_program();
-    match program.own_service().filter(|service| service.project == project.name) {
-        Some(service) if program.containers.is_empty() => vec![service.name.clone()],
-        Some(_) => program.containers.iter().map(|container| container.name.clone()).collect(),
-        None => Vec::new(),
-    }
-}
-
-/// The project whose services a VM has from its next boot on.
-fn project_of(vm: &Vm) -> Option<String> {
-    Some(vm.next_program().own_service()?.project.clone())
-}
-
-/// Each of the `named` services that has a VM, or each of all, after the name of that VM.
-fn vms_in(project: &Project, view: &View, named: &[String]) -> anyhow::Result<BTreeSet<(String, String)>> {
-    let all = view.vms.iter().flat_map(|(name, vm)| repeat(name.clone()).zip(services_of(project, vm)));
-    let vms: BTreeSet<_> = all.filter(|(_, service)| named.is_empty() || named.contains(service)).collect();
-    for name in named {
-        let exists = project.services.contains_key(name) || vms.iter().any(|(_, service)| service == name);
-        ensure!(exists, "the project `{}` has no service {name:?}", project.name);
-    }
-    Ok(vms)
-}
-
-/// The VMs that `run` and `cp` have now for the `named` services, or for any. A command that was killed leaves one.
-fn one_offs(project: &Project, view: &View, named: &[String]) -> Vec<String> {
-    let is_meant = |service: &str| named.is_empty() || named.iter().any(|name| name == service);
-    let is_one = |vm: &Vm| {
-        let service = vm.next_program().service.as_ref();
-        service.is_some_and(|it| it.is_one_off && it.project == project.name && is_meant(&it.name))
-    };
-    view.vms.iter().filter(|(_, vm)| is_one(vm)).map(|(name, _)| name.clone()).collect()
-}
-
-/// Whether the project has files, and they do not enable this service.
-fn is_left_out(project: &Project, service: &str) -> bool {
-    let enabled = &project.whole().services;
-    (!enabled.is_empty() || !project.disabled.is_empty()) && !enabled.contains_key(service)
-}
-
-/// Whether another service waits for this one's success.
-fn is_job(project: &Project, service: &str) -> bool {
-    let mut dependencies = project.whole().services.values().filter_map(|other| other.depends_on.get(service));
-    dependencies.any(|it| it.condition == Condition::CompletedSuccessfully)
-}
-
-/// How long a service's program may take to end. `given`: the time that the command names.
-fn grace_of(project: &Project, service: &str, given: Option<Duration>) -> Duration {
-    given.or_else(|| project.services.get(service)?.stop_grace_period).unwrap_or(GRACE)
-}
-
 /// What a command waits for, in its messages.
 fn awaited_text(name: &str, condition: Condition) -> String {
     match condition {
@@ -191,26 +130,6 @@ fn awaited_text(name: &str, condition: Condition) -> String {
         Condition::Healthy => format!("`{name}` to be healthy"),
         Condition::CompletedSuccessfully => format!("`{name}` to end"),
     }
-}
-
-/// Groups services so that each comes after its dependencies. They must be in such an order already.
-fn in_rounds<'a>(services: impl IntoIterator<Item = &'a Service>) -> Vec<Vec<&'a Service>> {
-    let (mut rounds, mut round_of) = (Vec::<Vec<_>>::new(), BTreeMap::new());
-    for service in services {
-        let round = service.depends_on.keys().filter_map(|other| Some(round_of.get(other)? + 1)).max().unwrap_or(0);
-        round_of.insert(&service.name, round);
-        rounds.resize_with(rounds.len().max(round + 1), Vec::new);
-        rounds[round].push(service);
-    }
-    rounds
-}
-
-/// Does all of it at the same time, and to its end: an update that is cut off cannot go back. Returns the first error.
-async fn together(work: impl IntoIterator<Item = impl Future<Output = anyhow::Result<()>>>) -> anyhow::Result<()> {
-    let mut errors = futures_util::future::join_all(work).await.into_iter().filter_map(Result::err);
-    let first = errors.next();
-    errors.for_each(|error| note!("{error:#}"));
-    first.map_or(Ok(()), Err)
 }
 
 impl<'a> Stack<'a> {

@@ -9,10 +9,11 @@ use lockstep_health::{Problem, Subject, observe_and_assess};
 use lockstep_hypervisor::status::{GuestState, Health};
 use lockstep_operations::logs::show::{Showing, show_until};
 use lockstep_operations::monitor::Monitor;
+use lockstep_plan::together;
 use lockstep_service::ports::own_ports;
 use serde::Serialize;
 
-use super::{Stack, together};
+use super::Stack;
 
 /// The time between two questions whether a container whose output is followed has ended.
 const ASK_EVERY: Duration = Duration::from_secs(2);

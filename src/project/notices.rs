@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use lockstep_cluster::records::table::Table;
 use lockstep_compose::{Restart, Service};
 use lockstep_operations::protect::is_too_small_for_logs;
+use lockstep_plan::is_job;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Stack, is_job};
+use super::Stack;
 
 /// The hashes of a project's notices.
 #[derive(Default)]

@@ -14,6 +14,7 @@ use lockstep_cluster::local_system::invocation::COMPOSE;
 use lockstep_compose::{Condition, Group, Port, Project, PullPolicy, Restart, Service};
 use lockstep_hypervisor::net::user::membership::check_alias;
 use lockstep_hypervisor::process::{GRACE, runtime, signalled};
+use lockstep_plan::{Up, check_have_arrived, check_none_leaves};
 use lockstep_service::image_volumes;
 use lockstep_service::images::Images;
 use lockstep_service::names::group_of;
@@ -24,9 +25,8 @@ use lockstep_store::catalogue::Known;
 use crate::change::up;
 use crate::files::provide_images;
 use crate::listing::State;
-use crate::moving::{check_have_arrived, check_none_leaves};
 use crate::observe::{Intent, Purpose, Targets, observe};
-use crate::{Stack, Up, pod};
+use crate::{Stack, pod};
 
 /// The options of `run`.
 #[derive(Clone, Debug, Default)]

@@ -8,13 +8,11 @@ use lockstep_backup::rollback::{self, INCOMPLETE};
 use lockstep_cluster::local_system::invocation::COMPOSE;
 use lockstep_cluster::records::listings::Listing;
 use lockstep_compose::{Condition, Project};
+use lockstep_plan::{Rollback, Saved, is_of, together};
 use lockstep_service::settings::dependencies;
 use tokio::sync::Mutex;
 
-use crate::backup::is_of;
-use crate::options::Rollback;
-use crate::plan::Saved;
-use crate::{Stack, together};
+use crate::Stack;
 
 /// A volume that the files no longer have may have been external, unless it is named after the project.
 fn is_external(project: &Project, volume: &str) -> bool {

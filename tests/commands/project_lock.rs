@@ -17,7 +17,8 @@ const COMPOSE: &str = "lockstep compose -p shop";
 
 /// An `up` that has the lock, and its process.
 fn hold(computers: &Computers, computer: &str) -> (Terminal, String) {
-    let mut up = computers.start(computer, &format!("cd; echo pid $$; exec {COMPOSE} up -d"));
+    // A shell stays in between, since `nsenter` suspends itself with its child.
+    let mut up = computers.start(computer, &format!("cd; {COMPOSE} up -d & echo pid $!; wait $!"));
     up.line_with("waiting for `shop-db` to be healthy");
     let pid = up.line_with("pid ").replace("pid ", "");
     (up, pid.trim().into())

@@ -7,11 +7,11 @@ use lockstep_compose::PullPolicy;
 use lockstep_docker::client::Engine;
 use lockstep_docker::links::orders;
 use lockstep_operations::networks::linking;
+use lockstep_plan::{InDocker, Link};
 
 use super::Applier;
 use crate::engines::command::{self, timeout, words};
 use crate::observe::Targets;
-use crate::plan::{InDocker, Link};
 
 fn names<T>(services: &[(String, T)]) -> Vec<String> {
     services.iter().map(|(service, _)| service.clone()).collect()

@@ -2,7 +2,6 @@
 //!
 //! | module | what is in it |
 //! | --- | --- |
-//! | `stages` | runs steps in their order, for the cluster and for the simulator |
 //! | `vms`, `update` | the steps for VMs and their services |
 //! | `records` | those for volumes, networks, snapshots and the project's records |
 //! | `containers` | those for the services in Docker |
@@ -13,7 +12,6 @@ mod containers;
 mod moves;
 mod readiness;
 mod records;
-pub(crate) mod stages;
 mod update;
 mod vms;
 
@@ -25,16 +23,15 @@ use lockstep_backup::safeguard::Safeguard;
 use lockstep_cluster::records::project_lock::ProjectLock;
 use lockstep_cluster::scheduling::advice::warn_of_first_standby;
 use lockstep_operations::unsaved;
+use lockstep_plan::{Action, Executor, InRollback, Plan, Warning, run_stages, together};
 
 pub(crate) use self::readiness::await_ready;
-use self::stages::Executor;
 use self::update::PodUpdate;
+use crate::Stack;
 use crate::host_files::Renewal;
 use crate::moving::Moving;
 use crate::observe::Surveyed;
-use crate::plan::{Action, InRollback, Plan, Warning};
 use crate::rollback::Rewind;
-use crate::{Stack, together};
 
 /// What the steps of one plan work with.
 pub(crate) struct Applier<'a> {
@@ -88,7 +85,7 @@ impl<'a> Applier<'a> {
         tokio::select! {
             biased;
             error = self.lock.lost() => return Err(error),
-            result = Box::pin(stages::run(plan, self)) => result?,
+            result = Box::pin(run_stages(plan, self)) => result?,
         }
         plan.conclusion.iter().for_each(|text| note!("{text}"));
         Ok(())

@@ -2,12 +2,11 @@
 
 use anyhow::Context;
 use lockstep_hypervisor::output::print;
+use lockstep_plan::{InMove, Phase, quoted};
 
 use super::Applier;
-use crate::engines::quoted;
 use crate::inventory::delete_volumes;
-use crate::moving::{self, Phase, print_restoring_commands};
-use crate::plan::InMove;
+use crate::moving::{self, print_restoring_commands};
 
 impl Applier<'_> {
     pub(super) async fn in_move(&self, action: &InMove) -> anyhow::Result<()> {

@@ -6,10 +6,11 @@ use std::time::Duration;
 use anyhow::Context;
 use lockstep_cluster::local_system::invocation::COMPOSE;
 use lockstep_compose::Condition;
+use lockstep_plan::together;
 use lockstep_service::settings::Settings;
 
+use crate::Stack;
 use crate::observe::Targets;
-use crate::{Stack, together};
 
 const SECOND_POLL_AFTER: Duration = Duration::from_millis(500);
 

@@ -9,11 +9,11 @@ use lockstep_cluster::records::table::stop_timeouts;
 use lockstep_docker::links::orders;
 use lockstep_hypervisor::output::print;
 use lockstep_operations::{lone, networks, volumes};
+use lockstep_plan::{Guard, OnProject, OnStorage};
 use lockstep_service::settings;
 
 use super::{Applier, await_ready};
 use crate::inventory::{Inventory, delete_volumes};
-use crate::plan::{Guard, OnProject, OnStorage};
 use crate::{growth, observe};
 
 impl Applier<'_> {

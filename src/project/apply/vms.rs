@@ -9,9 +9,9 @@ use lockstep_hypervisor::output::print;
 use lockstep_operations::orders::Managed;
 use lockstep_operations::protect::Mode;
 use lockstep_operations::update::print_changes;
+use lockstep_plan::{OnService, OnVm};
 
 use super::Applier;
-use crate::plan::{OnService, OnVm};
 
 impl Applier<'_> {
     pub(super) async fn on_vm(&self, vm: &str, action: &OnVm) -> anyhow::Result<()> {

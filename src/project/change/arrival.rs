@@ -10,14 +10,12 @@ use lockstep_compose::Project;
 use lockstep_docker::links::orders;
 use lockstep_health::{VmState, observe_and_assess};
 use lockstep_operations::networks::linking;
+use lockstep_plan::{Arrival, FromDocker, Link, Move, Observed, Phase, Preview, Scope, Up, quoted};
 
 use super::Permit;
 use crate::Stack;
-use crate::engines::quoted;
-use crate::moving::{self, Inbound, Move, Moving, Phase};
+use crate::moving::{self, Inbound, Moving};
 use crate::observe::{self, Intent};
-use crate::options::{FromDocker, Up};
-use crate::plan::{self, Arrival, Link, Observed, Preview, Scope};
 
 /// How long the cluster may take to give the VMs all their copies. Then the command says what it sees.
 const PROTECTION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -141,7 +139,7 @@ async fn fall_back(
         moving::resume(moving.session()?, &stack.project.name, &record, options.grace).await?;
     }
     let seen = observe::observe(stack, &Scope::default(), Intent::Stop).await?;
-    permit.carry_out(stack, &plan::undo_arrival(stack.project, &seen, &record)?, |_| ()).await?;
+    permit.carry_out(stack, &lockstep_plan::undo_arrival(stack.project, &seen, &record)?, |_| ()).await?;
     let host = orders::this_host(&*stack.managed.view()?).cloned();
     for network in inbound.links() {
         linking::unlink(&stack.managed, &network, host.as_deref()).await?;

@@ -2,15 +2,13 @@
 
 use lockstep_cluster::local_system::interruptible::until_signal;
 use lockstep_compose::Project;
+use lockstep_plan::{Departure, Down, Leaving, Mode, Observed, Preview, Scope, quoted};
 use lockstep_service::images::Images;
 
 use super::Permit;
 use crate::Stack;
-use crate::engines::quoted;
 use crate::moving::{Moving, Outbound};
 use crate::observe::{Intent, observe};
-use crate::options::{Down, Mode};
-use crate::plan::{self, Departure, Leaving, Observed, Preview, Scope};
 
 /// Finds out what Docker needs for the data of this `part` that are still to be copied.
 pub(super) async fn survey(
@@ -20,8 +18,8 @@ pub(super) async fn survey(
     leaving: Leaving<'_>,
     images: Images,
 ) -> anyhow::Result<()> {
-    let Some(rest) = plan::rest_of_departure(part, seen.record.as_ref(), leaving) else { return Ok(()) };
-    let (_, volumes) = plan::scope_of_departure(&rest, seen, leaving)?;
+    let Some(rest) = lockstep_plan::rest_of_departure(part, seen.record.as_ref(), leaving) else { return Ok(()) };
+    let (_, volumes) = lockstep_plan::scope_of_departure(&rest, seen, leaving)?;
     moving.outbound = Some(Box::pin(Outbound::survey(stack, moving.session()?, (rest, volumes), images)).await?);
     Ok(())
 }
@@ -46,7 +44,7 @@ impl Stack<'_> {
             let stack = self.for_project(&part);
             let seen = observe(&stack, &Scope::default(), Intent::Stop).await?;
             survey(&stack, &seen, (&mut moving, &part), Leaving::All(options), images).await?;
-            let plan = plan::to_docker(&seen, &of(&moving, &part)?, options)?;
+            let plan = lockstep_plan::to_docker(&seen, &of(&moving, &part)?, options)?;
             permit.carry_out(&stack, &plan, |applier| applier.moving = Some(&moving)).await
         };
         Box::pin(self.locked("down --to-docker", mode, async |permit| until_signal(Box::pin(work(permit))).await)).await

@@ -11,12 +11,11 @@ use std::time::Duration;
 use lockstep_cluster::local_system::interruptible::resumable;
 use lockstep_cluster::records::project_lock::ProjectLock;
 use lockstep_docker::client::Engine;
+use lockstep_plan::{Mode, Order, Plan, Preview, Rollback, Scope};
 
 use crate::Stack;
 use crate::apply::{self, Applier};
 use crate::observe::{self, Intent, observe};
-use crate::options::{Mode, Order, Rollback};
-use crate::plan::{self, Plan, Preview, Scope};
 use crate::rollback::Rewind;
 
 /// A command's right to change a project. A dry run has none.
@@ -59,8 +58,8 @@ impl Permit {
 
     /// After a failure, lets the services of the pods that were at fault run as they did before.
     async fn recover(&self, stack: &Stack<'_>, applier: &Applier<'_>) -> anyhow::Result<()> {
-        if let Some(lock) = &self.0 {
-            lock.check_kept()?;
+        if self.0.as_ref().is_some_and(|lock| lock.check_kept().is_err()) {
+            return Ok(());
         }
         let services = applier.recover_pods().await;
         if services.is_empty() {
@@ -70,7 +69,7 @@ impl Permit {
         let order = Order::Start { services: services.clone(), with_dependencies: false };
         let (stack, scope) = (stack.for_project(stack.project), Scope { named: services, in_docker: Vec::new() });
         let seen = observe(&stack, &scope, Intent::Start).await?;
-        let plan = plan::order(stack.project, &seen, (&scope, &plan::Local::default()), &order)?;
+        let plan = lockstep_plan::order(stack.project, &seen, (&scope, &lockstep_plan::Local::default()), &order)?;
         self.carry_out(&stack, &plan, |_| ()).await.map(drop)
     }
 }
@@ -93,11 +92,11 @@ impl Stack<'_> {
     pub async fn change(&self, order: &Order, mode: Mode) -> anyhow::Result<Preview> {
         let intent =
             if matches!(order, Order::Start { .. } | Order::Restart { .. }) { Intent::Start } else { Intent::Stop };
-        let scope = plan::scope(self.project, &self.in_docker, order)?;
+        let scope = lockstep_plan::scope(self.project, &self.in_docker, order)?;
         let work = async |permit: &Permit| {
             let seen = observe(self, &scope, intent).await?;
             let (local, renewals) = observe::local(self, &seen, &scope, order).await?;
-            let plan = plan::order(self.project, &seen, (&scope, &local), order)?;
+            let plan = lockstep_plan::order(self.project, &seen, (&scope, &local), order)?;
             permit.carry_out(self, &plan, |applier| applier.renewals = renewals).await
         };
         Box::pin(self.locked(order.name(), mode, async |permit| resumable(work(permit)).await)).await
@@ -113,7 +112,7 @@ impl Stack<'_> {
         let work = async |permit: &Permit| {
             let rewind = Rewind::survey(self, options).await?;
             let seen = observe(self, &Scope::default(), Intent::Stop).await?;
-            let plan = plan::rollback(self.project, &seen, &rewind.saved().await)?;
+            let plan = lockstep_plan::rollback(self.project, &seen, &rewind.saved().await)?;
             rewind.check(mode == Mode::Apply).await?;
             let result = resumable(permit.carry_out(self, &plan, |applier| applier.rollback = Some(&rewind))).await;
             rewind.clean_up().await;
@@ -132,7 +131,7 @@ impl Stack<'_> {
         let work = async |permit: &Permit| {
             let seen = observe(self, &Scope::default(), Intent::Stop).await?;
             let engine = self.ask_docker(Engine::info).await.ok().map(|info| info.name);
-            permit.carry_out(self, &plan::abandon_move(self.project, &seen, engine.as_deref())?, |_| ()).await
+            permit.carry_out(self, &lockstep_plan::abandon_move(self.project, &seen, engine.as_deref())?, |_| ()).await
         };
         Box::pin(self.locked("abandon-move", mode, async |permit| resumable(work(permit)).await)).await
     }

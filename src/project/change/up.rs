@@ -5,18 +5,15 @@ use lockstep_cluster::local_system::interruptible::resumable;
 use lockstep_compose::Project;
 use lockstep_operations::lone;
 use lockstep_os::task::Runtime;
+use lockstep_plan::{FromDocker, Leaving, Mode, Moves, Preview, Selection, Up, quoted};
 use lockstep_service::images::Images;
 use lockstep_service::settings::check::check;
 
 use super::{Permit, arrival, departure};
 use crate::Stack;
 use crate::apply::await_ready;
-use crate::engines::quoted;
-use crate::engines::selection::Selection;
 use crate::moving::Moving;
 use crate::observe::{Intent, Purpose, Targets, mark_outdated, observe};
-use crate::options::{FromDocker, Mode, Up};
-use crate::plan::{self, Leaving, Moves, Preview};
 
 /// Creates, changes and starts services, after the moves that the files or the `options` ask for. Returns the connection
 /// to their cluster too. It blocks, because pulls and builds do.
@@ -90,7 +87,7 @@ async fn run<'a>(
         arrival,
         completes_arrival: moving.completes_arrival,
     };
-    let plan = plan::up(project, &seen, (&surveyed.wanted, &moves), options)?;
+    let plan = lockstep_plan::up(project, &seen, (&surveyed.wanted, &moves), options)?;
     permit.carry_out(stack, &plan, |applier| (applier.up, applier.moving) = (Some(&surveyed), Some(&*moving))).await
 }
 
@@ -100,9 +97,9 @@ pub(crate) async fn for_command<'a>(stack: &Stack<'a>, targets: Targets<'a>, pur
         let (options, seen) = (targets.options, observe(stack, &targets.scope(), Intent::Start).await?);
         let surveyed = targets.survey(stack, &seen, purpose, None).await?;
         let plan = match purpose {
-            Purpose::OneOff(..) => plan::one_off(surveyed.targets.project, &seen, &surveyed.wanted)?,
+            Purpose::OneOff(..) => lockstep_plan::one_off(surveyed.targets.project, &seen, &surveyed.wanted)?,
             Purpose::Up | Purpose::Run { .. } => {
-                plan::up(stack.project, &seen, (&surveyed.wanted, &Moves::default()), options)?
+                lockstep_plan::up(stack.project, &seen, (&surveyed.wanted, &Moves::default()), options)?
             }
         };
         permit.carry_out(stack, &plan, |applier| applier.up = Some(&surveyed)).await.map(drop)

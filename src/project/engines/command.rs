@@ -10,8 +10,7 @@ use anyhow::{Context, anyhow, ensure};
 use lockstep_cluster::local_system::invocation::project_options;
 use lockstep_compose::Project;
 use lockstep_docker::client::Engine;
-
-use super::quoted;
+use lockstep_plan::quoted;
 
 fn compose(project: &Project) -> Command {
     let mut command = Command::new("docker");

@@ -12,8 +12,9 @@ use lockstep_hypervisor::output::print;
 use lockstep_hypervisor::output::wait::Wait;
 use lockstep_hypervisor::status::Health;
 use lockstep_image::reference::{Reference, Version};
+use lockstep_plan::quoted;
 
-use super::{command, quoted};
+use super::command;
 use crate::listing::{Listed, State};
 use crate::processes::Process;
 use crate::used_images::UsedImage;

@@ -8,10 +8,10 @@ use lockstep_cluster::records::listings;
 use lockstep_docker::client::{Container, Engine, Status};
 use lockstep_docker::links::{ENGINE_SOCKET, STAND_IN_LABEL, orders, tables};
 use lockstep_operations::networks::linking::link_all;
+use lockstep_plan::quoted;
 use tokio::time::{Instant, sleep};
 
 use super::containers::POLL_INTERVAL;
-use super::quoted;
 use crate::Stack;
 
 /// Fails with the reason if no agent on this computer could link the engine's networks.

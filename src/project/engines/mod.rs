@@ -3,7 +3,6 @@
 //!
 //! | module | what is in it |
 //! | --- | --- |
-//! | `selection` | which services of each engine a command means, and their order |
 //! | `command` | runs `docker compose` |
 //! | `containers` | observes and removes the project's containers |
 //! | `logs` | prints their output |
@@ -15,42 +14,17 @@ pub(super) mod command;
 mod containers;
 pub(super) mod linking;
 mod logs;
-pub(super) mod selection;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use lockstep_cluster::records::table::docker_hosts;
 pub(super) use lockstep_cluster::records::table::in_docker as record;
-use lockstep_compose::Project;
 use lockstep_docker::client::Engine;
 use lockstep_docker::links::orders::this_host;
+use lockstep_plan::{Recorded, quoted};
 
 pub use self::command::{get_images, run_in_docker};
 use super::Stack;
-
-/// The services that `up` has left to Docker, each with the name of its engine's host.
-pub(super) type Recorded = BTreeMap<String, String>;
-
-/// "`a`, `b`".
-pub(super) fn quoted<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
-    Vec::from_iter(names.into_iter().map(|name| format!("`{name}`"))).join(", ")
-}
-
-/// "`a`", "`a` and `b`", or "`a`, `b` and `c`".
-pub(super) fn listed(names: &[String]) -> String {
-    match names {
-        [others @ .., last] if !others.is_empty() => format!("{} and `{last}`", quoted(others)),
-        _ => quoted(names),
-    }
-}
-
-/// The named volumes of these services in Docker that belong to the project.
-pub(super) fn volumes_in_docker(project: &Project, services: &[String]) -> BTreeSet<String> {
-    let whole = project.whole();
-    let mounts = services.iter().filter_map(|service| whole.services.get(service)).flat_map(|it| &it.volumes);
-    let volumes = mounts.filter_map(|mount| whole.volumes.get(&mount.volume));
-    volumes.filter(|it| !it.is_external && it.host_directory.is_none()).map(|it| it.name.clone()).collect()
-}
 
 impl Stack<'_> {
     /// The services that Docker has, as far as lockstep knows.

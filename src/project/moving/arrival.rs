@@ -15,19 +15,19 @@ use lockstep_docker::client::{Container, Port};
 use lockstep_hypervisor::output::{print, progress_bar};
 use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_operations::volumes::{least_used, unreachable, wait_for_chain};
+use lockstep_plan::{DataChoice, Move, Parked, Phase, staged_name};
 use lockstep_service::images::Images;
 use lockstep_store::client::ChainVolume;
 use lockstep_tree::new_volume::Device;
 
-use super::containers::{self, Containers, Parked};
+use super::containers::{self, Containers};
 use super::images;
 use super::inflow::{Inflow, volume_bytes};
-use super::record::{Move, Phase, staged_name};
 use super::session::Session;
 use super::sources::{Search, Source, Sources, names_a_slot};
+use crate::Stack;
 use crate::inventory::Inventory;
 use crate::origin::{Directory, Origin};
-use crate::{DataChoice, Stack};
 
 /// A move in.
 pub(crate) struct Inbound {
@@ -142,7 +142,7 @@ impl Inbound {
 
     /// The containers, as they were before this move and an `earlier` attempt.
     pub fn parked(&self, earlier: Option<&Move>) -> anyhow::Result<Vec<Parked>> {
-        Parked::all(&self.part, &self.containers, earlier.map_or(&[], |earlier| &earlier.containers))
+        containers::park_all(&self.part, &self.containers, earlier.map_or(&[], |earlier| &earlier.containers))
     }
 
     /// The host names of the containers, which the services keep.

@@ -7,19 +7,16 @@ use lockstep_cluster::local_system::invocation::COMPOSE;
 use lockstep_compose::Project;
 use lockstep_docker::client::Engine;
 use lockstep_os::task::Runtime;
+use lockstep_plan::{FromDocker, Move, Phase, Selection, Up, awaiting_arrival, is_only_of, quoted};
 use lockstep_service::images::Images;
 use lockstep_service::names::group_of;
 use lockstep_service::settings::check::check;
 
 use super::arrival::Inbound;
 use super::containers;
-use super::departure::{Outbound, is_only_of};
-use super::record::{Move, Phase};
+use super::departure::Outbound;
 use super::session::Session;
-use crate::engines::selection::Selection;
-use crate::engines::{Recorded, quoted};
 use crate::inventory::Inventory;
-use crate::options::{FromDocker, Up};
 use crate::origin::is_blank;
 use crate::{FirstUp, Stack};
 
@@ -44,42 +41,6 @@ pub(crate) struct Moving {
     pub completes_arrival: bool,
     pub inbound: Option<Inbound>,
     pub outbound: Option<Outbound>,
-}
-
-/// Fails if there are services that the files leave to Docker, although lockstep has their current data.
-pub(crate) fn check_none_leaves(leaving: &BTreeSet<String>) -> anyhow::Result<()> {
-    ensure!(
-        leaving.is_empty(),
-        "lockstep still has the data of {}, which the files leave to Docker. This moves them: {COMPOSE} up -d",
-        quoted(leaving)
-    );
-    Ok(())
-}
-
-/// The protected `services` whose current data are still Docker's, each with its engine's host.
-fn awaiting_arrival<'n>(
-    recorded: &Recorded,
-    record: Option<&Move>,
-    services: impl IntoIterator<Item = &'n String>,
-) -> Recorded {
-    let has_arrived = |service: &String| record.is_some_and(|it| it.has_arrived() && it.services.contains(service));
-    let awaited = services.into_iter().filter(|service| !has_arrived(service));
-    awaited.filter_map(|service| Some((service.clone(), recorded.get(service)?.clone()))).collect()
-}
-
-/// Fails if one of these services would start without the data that it had in Docker.
-pub(crate) fn check_have_arrived<'n>(
-    recorded: &Recorded,
-    record: Option<&Move>,
-    services: impl IntoIterator<Item = &'n String>,
-) -> anyhow::Result<()> {
-    let awaited = awaiting_arrival(recorded, record, services);
-    ensure!(
-        awaited.is_empty(),
-        "Docker still has the data of {}. This moves them: {COMPOSE} up -d",
-        quoted(awaited.keys())
-    );
-    Ok(())
 }
 
 impl Stack<'_> {

@@ -11,12 +11,11 @@ use lockstep_docker::client::{Container, Engine, Info, Mount, MountKind, Restart
 use lockstep_docker::links::{STAND_IN_LABEL, second_name};
 use lockstep_hypervisor::net::user::membership::check_alias;
 use lockstep_hypervisor::output::print;
+use lockstep_plan::{Parked, in_rounds};
 use lockstep_service::names::container_name;
 use lockstep_service::settings::host_names;
-use serde::{Deserialize, Serialize};
 
 use super::courier::Place;
-use crate::in_rounds;
 
 /// The exit status after SIGKILL.
 const KILLED: i64 = 137;
@@ -136,78 +135,58 @@ pub(crate) fn warn_of_unsaved(engine: &Engine, container: &Container) -> anyhow:
     Ok(())
 }
 
-/// A container as it was before the move.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Parked {
-    id: String,
-    name: String,
-    /// The name that Docker Compose would give its replacement at first.
-    barred_name: String,
-    pub service: String,
-    /// The container starts after those of lower rounds.
-    round: usize,
-    policy: RestartPolicy,
-    was_running: bool,
-    started_at: String,
-    /// The container's host name, unless the files give it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub host_name: Option<String>,
-}
-
 fn restarts(policy: &RestartPolicy) -> bool {
     !["", "no"].contains(&policy.name.as_str())
 }
 
-impl Parked {
-    /// The containers, in the order of their starts. An `earlier` attempt may have stopped them already.
-    pub fn all(project: &Project, containers: &Containers, earlier: &[Parked]) -> anyhow::Result<Vec<Self>> {
-        let mut all = Vec::new();
-        for (round, services) in in_rounds(project.start_order(&[], true)?).into_iter().enumerate() {
-            for (service, Container { id, name, state, config, host_config, .. }) in
-                services.iter().flat_map(|it| containers.get_key_value(&it.name))
-            {
-                let (earlier, policy) = (earlier.iter().find(|it| it.id == *id), &host_config.restart_policy);
-                all.push(Parked {
-                    id: id.clone(),
-                    name: earlier.map_or(name, |it| &it.name).clone(),
-                    barred_name: format!("{id:.12}_{}", container_name(project, &project.services[service])),
-                    service: service.clone(),
-                    round,
-                    policy: earlier.filter(|_| !restarts(policy)).map_or(policy, |it| &it.policy).clone(),
-                    was_running: state.running || earlier.is_some_and(|it| it.was_running),
-                    started_at: state.started_at.clone(),
-                    host_name: Some(config.hostname.clone()).filter(|name| {
-                        check_alias(name).is_ok() && !host_names::is_given(project, &project.services[service])
-                    }),
-                });
-            }
+/// The containers, in the order of their starts. An `earlier` attempt may have stopped them already.
+pub fn park_all(project: &Project, containers: &Containers, earlier: &[Parked]) -> anyhow::Result<Vec<Parked>> {
+    let mut all = Vec::new();
+    for (round, services) in in_rounds(project.start_order(&[], true)?).into_iter().enumerate() {
+        for (service, Container { id, name, state, config, host_config, .. }) in
+            services.iter().flat_map(|it| containers.get_key_value(&it.name))
+        {
+            let (earlier, policy) = (earlier.iter().find(|it| it.id == *id), &host_config.restart_policy);
+            all.push(Parked {
+                id: id.clone(),
+                name: earlier.map_or(name, |it| &it.name).clone(),
+                barred_name: format!("{id:.12}_{}", container_name(project, &project.services[service])),
+                service: service.clone(),
+                round,
+                policy: earlier.filter(|_| !restarts(policy)).map_or(policy, |it| &it.policy).clone(),
+                was_running: state.running || earlier.is_some_and(|it| it.was_running),
+                started_at: state.started_at.clone(),
+                host_name: Some(config.hostname.clone()).filter(|name| {
+                    check_alias(name).is_ok() && !host_names::is_given(project, &project.services[service])
+                }),
+            });
         }
-        // The earlier attempt may have had other profiles.
-        let others = Vec::from_iter(earlier.iter().filter(|it| all.iter().all(|known| known.id != it.id)).cloned());
-        Ok([all, others].concat())
     }
+    // The earlier attempt may have had other profiles.
+    let others = Vec::from_iter(earlier.iter().filter(|it| all.iter().all(|known| known.id != it.id)).cloned());
+    Ok([all, others].concat())
+}
 
-    /// The option that gives it its policy back, if it had one.
-    fn restoring_option(&self) -> Option<String> {
-        restarts(&self.policy).then(|| match self.policy.maximum_retry_count {
-            0 => format!("--restart={}", self.policy.name),
-            most => format!("--restart={}:{most}", self.policy.name),
-        })
-    }
+/// The option that gives a container its policy back, if it had one.
+fn restoring_option(parked: &Parked) -> Option<String> {
+    restarts(&parked.policy).then(|| match parked.policy.maximum_retry_count {
+        0 => format!("--restart={}", parked.policy.name),
+        most => format!("--restart={}:{most}", parked.policy.name),
+    })
+}
 
-    /// The commands that undo what is left of its move.
-    fn restoring_commands(&self, is_barred: bool) -> Vec<String> {
-        let Parked { name, barred_name, .. } = self;
-        let unbar =
-            [format!("docker rename {barred_name} {name}"), format!("docker network disconnect -f {BARRIER} {name}")];
-        let policy = self.restoring_option().map(|option| format!("docker update {option} {name}"));
-        unbar.into_iter().filter(|_| is_barred).chain(policy).collect()
-    }
+/// The commands that undo what is left of a container's move.
+fn restoring_commands(parked: &Parked, is_barred: bool) -> Vec<String> {
+    let Parked { name, barred_name, .. } = parked;
+    let unbar =
+        [format!("docker rename {barred_name} {name}"), format!("docker network disconnect -f {BARRIER} {name}")];
+    let policy = restoring_option(parked).map(|option| format!("docker update {option} {name}"));
+    unbar.into_iter().filter(|_| is_barred).chain(policy).collect()
 }
 
 /// Tells the user how to undo what a move has done to these containers.
 pub(crate) fn print_restoring_commands(parked: &[Parked], is_barred: bool) {
-    let commands = Vec::from_iter(parked.iter().flat_map(|it| it.restoring_commands(is_barred)));
+    let commands = Vec::from_iter(parked.iter().flat_map(|it| restoring_commands(it, is_barred)));
     if !commands.is_empty() {
         note!("to let Docker's containers start as before, with the data that they have: {}", commands.join("; "));
     }
@@ -318,7 +297,7 @@ pub(crate) fn unbar(engine: &Engine, parked: &[Parked]) -> anyhow::Result<usize>
 pub(crate) fn release(engine: &Engine, parked: &[Parked]) -> anyhow::Result<()> {
     unbar(engine, parked)?;
     for (old, _) in present(engine, parked)?.iter().filter(|(_, now)| !restarts(&now.host_config.restart_policy)) {
-        old.restoring_option().iter().try_for_each(|option| engine.order(&["update", option, &old.id]).map(drop))?;
+        restoring_option(old).iter().try_for_each(|option| engine.order(&["update", option, &old.id]).map(drop))?;
     }
     Ok(())
 }

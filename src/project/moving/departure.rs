@@ -7,25 +7,16 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use lockstep_compose::Project;
 use lockstep_docker::client::Engine;
+use lockstep_plan::{Move, Phase};
 use lockstep_service::images::Images;
 use lockstep_service::images::handover::Handover;
 
 use super::outflow::Outflow;
-use super::record::{Move, Phase};
 use super::session::Session;
 use super::{containers, images};
 use crate::Stack;
-use crate::backup::is_of;
 use crate::inventory::Inventory;
 use crate::origin::is_blank;
-
-/// Whether a volume is of the services of this part of a project.
-pub(crate) fn is_only_of(part: &Project, volume: &str) -> bool {
-    match Project::split_directory_volume(volume) {
-        Some(_) => part.volumes.values().any(|own| own.name == volume),
-        None => is_of(part, volume),
-    }
-}
 
 /// Fails if Docker runs a service of this part of a project.
 fn check_stopped(engine: &Engine, part: &Project) -> anyhow::Result<()> {

@@ -13,13 +13,13 @@ use lockstep_image::oci::Digest;
 use lockstep_image::reference::Reference;
 use lockstep_image::store::{Pulled, Store};
 use lockstep_image::tree::Tree;
+use lockstep_plan::services_of;
 use lockstep_service::images::Images;
 use lockstep_service::images::ran::Ran;
 use lockstep_store::space::FileSystem;
 
 use super::containers::Containers;
 use super::places::Slot;
-use crate::services_of;
 
 fn files_of(images: &Images, image: &Pulled) -> anyhow::Result<Tree> {
     Ok(lockstep_machine::image::open(&images.store().roots().path(image.root))?.1)

@@ -28,8 +28,7 @@ mod session;
 mod sources;
 
 pub(crate) use arrival::Inbound;
-pub(crate) use changes::{Moving, check_have_arrived, check_none_leaves};
-pub(crate) use containers::{Parked, print_restoring_commands};
+pub(crate) use changes::Moving;
+pub(crate) use containers::print_restoring_commands;
 pub use courier::serve as serve_as_courier;
-pub(crate) use departure::{Outbound, is_only_of, release, resume};
-pub(crate) use record::{Move, Phase};
+pub(crate) use departure::{Outbound, release, resume};

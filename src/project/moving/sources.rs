@@ -9,12 +9,12 @@ use indicatif::HumanBytes;
 use lockstep_cluster::local_system::invocation::docker_compose;
 use lockstep_compose::Project;
 use lockstep_docker::client::{Container, Engine, MountKind, PROJECT_LABEL, Volume};
+use lockstep_plan::DataChoice;
 use lockstep_tree::walk::{Layout, Usage};
 
 use super::containers::{Containers, place_of, real};
 use super::courier::{Couriers, Place, Task};
 use super::places::{Slot, layouts};
-use crate::DataChoice;
 
 /// In `--data-from`, it stands for no volume.
 const EMPTY: &str = "empty";

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use anyhow::ensure;
+use lockstep_plan::Link;
 
 use crate::Stack;
-use crate::plan::Link;
 
 /// The link for an `up` that starts these services in Docker. Fails if one is needed and not possible.
 pub(super) async fn find(stack: &Stack<'_>, in_docker: &[String]) -> anyhow::Result<Option<Link>> {

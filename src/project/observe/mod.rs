@@ -13,6 +13,7 @@ use lockstep_cluster::records::table::{Table, stop_timeouts};
 use lockstep_docker::client::Engine;
 use lockstep_image::reference::Reference;
 use lockstep_operations::{lifecycle, networks};
+use lockstep_plan::{Container, Local, Observed, Order, Scope, together};
 use lockstep_service::image_volumes;
 use lockstep_store::catalogue::Known;
 use tokio::time::timeout;
@@ -20,9 +21,7 @@ use tokio::time::timeout;
 pub(crate) use self::targets::{Purpose, Surveyed, Targets};
 use crate::engines::command;
 use crate::host_files::Renewal;
-use crate::options::Order;
-use crate::plan::{Container, Local, Observed, Scope};
-use crate::{Stack, pod, together};
+use crate::{Stack, pod};
 
 /// A VM that does not answer must still be stopped.
 const TIMEOUT_BEFORE_STOP: Duration = Duration::from_secs(3);

@@ -14,6 +14,7 @@ use lockstep_compose::{Condition, Group, Project, PullPolicy, Service};
 use lockstep_hypervisor::net::user::publish::Ports;
 use lockstep_operations::lone;
 use lockstep_operations::protect::{Mode, Preview, Request};
+use lockstep_plan::{Observed, Schedule, Scope, Selection, Up, Wanted, WantedVm, listed, together};
 use lockstep_service::images::Images;
 use lockstep_service::names::group_of;
 use lockstep_service::settings::Settings;
@@ -22,14 +23,10 @@ use lockstep_spec::mounts::NamedVolume;
 use lockstep_spec::program::ServiceId;
 
 use super::{links, stored};
+use crate::Stack;
 use crate::directories::Provision;
-use crate::engines::listed;
-use crate::engines::selection::Selection;
 use crate::moving::Inbound;
 use crate::notices::Notices;
-use crate::options::Up;
-use crate::plan::{Observed, Schedule, Scope, Wanted, WantedVm};
-use crate::{Stack, together};
 
 /// For which command services get their settings.
 #[derive(Clone, Debug)]
@@ -167,6 +164,10 @@ impl<'a> Targets<'a> {
         purpose: &Purpose,
         inbound: Option<&Inbound>,
     ) -> anyhow::Result<Surveyed<'a>> {
+        // This comes first, because what an unfinished move has left causes other refusals, whose advice is wrong.
+        if let (Some(record), None, true) = (&seen.record, inbound, seen.leaving.is_empty()) {
+            record.check_finished(&self.project.name)?;
+        }
         let (options, mut notices, mut files) = (self.options, Notices::load(stack).await?, None);
         if !matches!(purpose, Purpose::OneOff(..)) {
             self.print_general_notices(stack, purpose, &mut notices);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::local_system::invocation::Invocation;
 use lockstep_hypervisor::units;
-use lockstep_project::DataChoice;
+use lockstep_plan::DataChoice;
 use lockstep_spec::boot::signal_number;
 
 use super::plan::PlanArgs;

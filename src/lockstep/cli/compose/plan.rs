@@ -1,7 +1,7 @@
 //! `--dry-run`: prints what a command would change.
 
 use anyhow::ensure;
-use lockstep_project::{Mode, Preview};
+use lockstep_plan::{Mode, Preview};
 
 use super::one_off::aside;
 use crate::cli::print;

@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::{
     Action, Before, Effect, Expected, InDocker, InMove, InRollback, OnProject, OnService, OnStorage, OnVm, Plan,
 };
-use crate::engines::{listed, quoted};
+use crate::{listed, quoted};
 
 /// So many of the project's changed files are named.
 const MAX_FILES: usize = 20;
@@ -54,7 +54,8 @@ impl fmt::Display for Preview {
 }
 
 impl Preview {
-    pub(crate) fn of(project: &str, plan: &Plan) -> Self {
+    /// Leaves out the steps that users do not notice.
+    pub fn of(project: &str, plan: &Plan) -> Self {
         let mut preview = Preview { project: project.into(), steps: Vec::new() };
         for action in plan.actions() {
             match action {

@@ -20,9 +20,8 @@ use seeds::seeds;
 use self::commands::{Command, Conditions, Outcome, run};
 use self::files::{Files, Random};
 use self::world::{DockerContainer, World};
-use super::{Action, InMove, OnProject, OnVm};
-use crate::options::{Down, FromDocker, Order, Up};
 use crate::test_project::test_project;
+use crate::{Action, Down, FromDocker, InMove, OnProject, OnVm, Order, Up};
 
 const COMMANDS: usize = 6;
 const UNDISTURBED: Conditions = Conditions { budget: usize::MAX, seed: 0, skips: |_| false };

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Treatment, UpPlanner};
-use crate::engines::selection::Selection;
-use crate::engines::{listed, quoted};
-use crate::grace_of;
-use crate::plan::admission::Standby;
-use crate::plan::order::Started;
-use crate::plan::{Action, Before, Edge, Effect, Expected, InDocker, OnProject, OnService, OnVm, WantedVm};
+use crate::admission::Standby;
+use crate::order::Started;
+use crate::{
+    Action, Before, Edge, Effect, Expected, InDocker, OnProject, OnService, OnVm, Selection, WantedVm, grace_of,
+    listed, quoted,
+};
 
 /// What the stage has so far.
 #[derive(Default)]

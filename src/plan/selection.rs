@@ -7,7 +7,9 @@ use lockstep_compose::Project;
 /// Services, each after its dependencies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selection {
+    /// Those that lockstep runs.
     pub protected: Vec<String>,
+    /// Those that Docker runs.
     pub in_docker: Vec<String>,
 }
 
@@ -19,6 +21,7 @@ impl Selection {
         Ok(Selection { protected, in_docker })
     }
 
+    /// Those of both engines.
     pub fn all(&self) -> impl Iterator<Item = &String> {
         self.protected.iter().chain(&self.in_docker)
     }

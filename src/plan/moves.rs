@@ -11,15 +11,11 @@ use super::down::Links;
 use super::{
     Arrival, Departure, InDocker, InMove, Link, Local, Observed, OnProject, OnStorage, Plan, Planner, Scope, WantedVm,
 };
-use crate::backup::is_of;
-use crate::engines::quoted;
-use crate::moving::{Move, Phase, check_have_arrived, check_none_leaves, is_only_of};
-use crate::options::Down;
-use crate::{is_left_out, vms_in};
+use crate::{Down, Move, Phase, check_have_arrived, check_none_leaves, is_left_out, is_of, is_only_of, quoted, vms_in};
 
 /// Which services move out.
 #[derive(Clone, Copy)]
-pub(crate) enum Leaving<'a> {
+pub enum Leaving<'a> {
     /// With `down`.
     All(&'a Down),
     /// With `up`, which then gives the other services of their VMs new ones. They have so much time to end.
@@ -36,14 +32,14 @@ impl Leaving<'_> {
 }
 
 /// The plan of `down --to-docker`.
-pub(crate) fn to_docker(seen: &Observed, departure: &Departure<'_>, options: &Down) -> anyhow::Result<Plan> {
+pub fn to_docker(seen: &Observed, departure: &Departure<'_>, options: &Down) -> anyhow::Result<Plan> {
     let mut planner = Planner::new(departure.part, seen);
     planner.depart(departure, Leaving::All(options))?;
     Ok(planner.finish())
 }
 
 /// The plan that removes what a move in has made, after Docker's containers run again.
-pub(crate) fn undo_arrival(project: &Project, seen: &Observed, record: &Move) -> anyhow::Result<Plan> {
+pub fn undo_arrival(project: &Project, seen: &Observed, record: &Move) -> anyhow::Result<Plan> {
     let mut planner = Planner::new(project, seen);
     planner.take_back(record, true)?;
     Ok(planner.finish())
@@ -51,7 +47,7 @@ pub(crate) fn undo_arrival(project: &Project, seen: &Observed, record: &Move) ->
 
 /// The plan that ends an unfinished move without its engine. Of all data, only its own incomplete copies are deleted.
 /// `engine`: the name of this computer's, if that answers.
-pub(crate) fn abandon_move(project: &Project, seen: &Observed, engine: Option<&str>) -> anyhow::Result<Plan> {
+pub fn abandon_move(project: &Project, seen: &Observed, engine: Option<&str>) -> anyhow::Result<Plan> {
     let record = seen.record.clone().filter(|record| !record.has_arrived());
     let record = record.with_context(|| format!("no move of `{}` waits for a Docker Engine", project.name))?;
     ensure!(
@@ -71,7 +67,7 @@ pub(crate) fn abandon_move(project: &Project, seen: &Observed, engine: Option<&s
 
 /// The part of the project whose data a move out copies, after it has dealt with an unfinished move. `None`: there is
 /// none.
-pub(crate) fn rest_of_departure(part: &Project, record: Option<&Move>, leaving: Leaving<'_>) -> Option<Project> {
+pub fn rest_of_departure(part: &Project, record: Option<&Move>, leaving: Leaving<'_>) -> Option<Project> {
     let Some(unfinished) = record.filter(|record| !record.has_arrived()) else { return Some(part.clone()) };
     let only_undoes = matches!(leaving, Leaving::All(_)) && !matches!(unfinished.phase, Phase::Left { .. });
     let rest = BTreeSet::from_iter(part.services.keys().filter(|it| !unfinished.services.contains(*it)).cloned());
@@ -79,7 +75,7 @@ pub(crate) fn rest_of_departure(part: &Project, record: Option<&Move>, leaving: 
 }
 
 /// The VMs and the volumes that leave with this part of a project.
-pub(crate) fn scope_of_departure(
+pub fn scope_of_departure(
     part: &Project,
     seen: &Observed,
     leaving: Leaving<'_>,
@@ -216,7 +212,7 @@ impl<'a> Planner<'a> {
         let replaced =
             Vec::from_iter(arrival.volumes.keys().filter(|it| self.seen.catalogue.volumes.contains_key(*it)).cloned());
         for volume in &replaced {
-            crate::inventory::check_unnamed(&self.seen.view, volume)?;
+            crate::check_unnamed(&self.seen.view, volume)?;
             self.warn(format!(
                 "warning: lockstep has a volume `{volume}` already. Docker's replaces it, and it gets another name"
             ));

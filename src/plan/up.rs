@@ -16,8 +16,7 @@ use super::{
     Action, Effect, Guard, InDocker, InMove, Leaving, Moves, Observed, OnProject, OnStorage, OnVm, Plan, Planner,
     Schedule, Wanted, WantedVm,
 };
-use crate::options::Up;
-use crate::{grace_of, growth, is_left_out, services_of};
+use crate::{Up, grace_of, is_left_out, needlessly_limited, services_of};
 
 /// What `up` does to one VM, before it starts the services there.
 enum Treatment {
@@ -49,7 +48,7 @@ struct UpPlanner<'a> {
 }
 
 /// The plan of `up`.
-pub(crate) fn up<'a>(
+pub fn up<'a>(
     project: &'a Project,
     seen: &Observed,
     (wanted, moves): (&'a Wanted, &Moves<'a>),
@@ -104,7 +103,7 @@ pub(crate) fn up<'a>(
 }
 
 /// The plan that boots the pod of one command, which is the only VM that is `wanted`. It starts no service.
-pub(crate) fn one_off(project: &Project, seen: &Observed, wanted: &Wanted) -> anyhow::Result<Plan> {
+pub fn one_off(project: &Project, seen: &Observed, wanted: &Wanted) -> anyhow::Result<Plan> {
     let options = Up::default();
     let mut up = UpPlanner::new(project, seen, wanted, &options)?;
     for WantedVm { name, .. } in &wanted.vms {
@@ -254,7 +253,7 @@ impl<'a> UpPlanner<'a> {
             self.provided.insert(copy.volume.clone());
         }
         let services = vms.iter().flat_map(|vm| &vm.services);
-        let limited = growth::needlessly_limited(self.planner.project, services, &self.planner.seen.catalogue);
+        let limited = needlessly_limited(self.planner.project, services, &self.planner.seen.catalogue);
         if !limited.is_empty() {
             self.planner.then(OnStorage::LiftLimits(limited));
         }

@@ -9,8 +9,7 @@ use lockstep_cluster::local_system::invocation::COMPOSE;
 use super::admission::Standby;
 use super::order::Started;
 use super::{Action, Before, Edge, Guard, InDocker, Local, OnProject, OnService, OnVm, Planner, Scope, Warning};
-use crate::engines::selection::Selection;
-use crate::{grace_of, services_of};
+use crate::{Selection, grace_of, services_of};
 
 /// `Some`: the services stop first, within this time or else their own.
 type Restart = Option<Option<Duration>>;

@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use anyhow::anyhow;
 use tokio::sync::watch;
 
-use crate::plan::{Action, Edge, Plan, Step};
-use crate::together;
+use crate::{Action, Edge, Plan, Step};
 
 /// Carries single steps out: in a cluster, or in the simulator.
-pub(crate) trait Executor {
-    async fn execute(&self, action: &Action) -> anyhow::Result<()>;
+pub trait Executor {
+    /// An error ends the plan after this stage.
+    fn execute(&self, action: &Action) -> impl Future<Output = anyhow::Result<()>>;
 }
 
 /// Ends after the first stage in which a step fails. The other steps of that stage go on unless they need that one,
 /// because an update that is cut off cannot go back.
-pub(crate) async fn run(plan: &Plan, executor: &impl Executor) -> anyhow::Result<()> {
+pub async fn run_stages(plan: &Plan, executor: &impl Executor) -> anyhow::Result<()> {
     for stage in &plan.stages {
         // The steps that have ended, each with whether it has succeeded.
         let ended = watch::Sender::new(BTreeMap::new());
@@ -35,4 +35,12 @@ pub(crate) async fn run(plan: &Plan, executor: &impl Executor) -> anyhow::Result
         together(steps).await?;
     }
     Ok(())
+}
+
+/// Does all of it at the same time, and to its end: an update that is cut off cannot go back. Returns the first error.
+pub async fn together(work: impl IntoIterator<Item = impl Future<Output = anyhow::Result<()>>>) -> anyhow::Result<()> {
+    let mut errors = futures_util::future::join_all(work).await.into_iter().filter_map(Result::err);
+    let first = errors.next();
+    errors.for_each(|error| note!("{error:#}"));
+    first.map_or(Ok(()), Err)
 }

@@ -1,4 +1,5 @@
 //! The inputs of a plan, as plain data: what the cluster and Docker have, and what the files ask for.
+#![allow(missing_docs, reason = "a type's comment covers the fields that have none")]
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,14 +10,11 @@ use lockstep_operations::networks::Network;
 use lockstep_spec::VmSpec;
 use lockstep_store::catalogue::Catalogue;
 
-use crate::directories::DirectoryCopy;
-use crate::engines::Recorded;
-use crate::engines::selection::Selection;
-use crate::moving::{Move, Parked};
+use crate::{Move, Parked, Recorded, Selection};
 
 /// One observation of a project's surroundings. A planner changes its copy to what its steps will have made of it.
 #[derive(Clone, Debug)]
-pub(crate) struct Observed {
+pub struct Observed {
     pub arbiter: ArbiterUri,
     pub view: View,
     /// Whether this machine is in no cluster.
@@ -46,7 +44,7 @@ pub(crate) struct Observed {
 
 /// A container of a service that Docker runs.
 #[derive(Clone, Debug)]
-pub(crate) struct Container {
+pub struct Container {
     pub service: String,
     pub name: String,
     pub is_running: bool,
@@ -84,7 +82,7 @@ impl Observed {
 
 /// What an `up` wants, once the images are on this computer.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Wanted {
+pub struct Wanted {
     /// The services that the command starts.
     pub selection: Selection,
     /// The VMs of the protected ones.
@@ -102,9 +100,18 @@ pub(crate) struct Wanted {
     pub postponed: Option<BTreeSet<String>>,
 }
 
+/// A directory whose volume is still to be made.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DirectoryCopy {
+    pub volume: String,
+    /// The directory, as the user would write it.
+    pub shown: String,
+    pub bytes: u64,
+}
+
 /// The settings that the files give a VM.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct WantedVm {
+pub struct WantedVm {
     pub name: String,
     /// In the order of their starts.
     pub services: Vec<String>,
@@ -125,7 +132,7 @@ impl WantedVm {
 
 /// The networks that a host links to those of its Docker Engine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Link {
+pub struct Link {
     pub host: String,
     pub networks: BTreeSet<String>,
     /// Whether Docker has all of them already.
@@ -134,7 +141,7 @@ pub(crate) struct Link {
 
 /// What an `up` does about the schedule of snapshots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Schedule {
+pub enum Schedule {
     #[default]
     Keep,
     Store,
@@ -143,7 +150,7 @@ pub(crate) enum Schedule {
 
 /// The moves of an `up`.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Moves<'a> {
+pub struct Moves<'a> {
     /// The services that only start in lockstep: Docker has nothing of them, or that is to be ignored.
     pub starting: BTreeSet<String>,
     pub departure: Option<Departure<'a>>,
@@ -154,7 +161,7 @@ pub(crate) struct Moves<'a> {
 
 /// What Docker has of the services that move in.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Arrival {
+pub struct Arrival {
     /// The name of the engine's host.
     pub engine: String,
     pub services: BTreeSet<String>,
@@ -170,7 +177,7 @@ pub(crate) struct Arrival {
 
 /// Where the services go that move out.
 #[derive(Clone, Debug)]
-pub(crate) struct Departure<'a> {
+pub struct Departure<'a> {
     /// The name of the engine's host.
     pub engine: String,
     /// The part of the project that is to be Docker's.
@@ -185,7 +192,7 @@ pub(crate) struct Departure<'a> {
 
 /// What a snapshot has, as far as a rollback returns to it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Saved {
+pub struct Saved {
     /// Its name and its moment.
     pub description: String,
     /// Each VM's specification, with whether the VM ran.

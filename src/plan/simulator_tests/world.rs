@@ -14,9 +14,7 @@ use lockstep_store::catalogue::{Catalogue, NodeRecord};
 use lockstep_store::growth::INITIAL_BYTES;
 
 use super::files::volume_of;
-use crate::engines::Recorded;
-use crate::moving::Move;
-use crate::plan::Saved;
+use crate::{Move, Recorded, Saved};
 
 pub const ENGINE: &str = "here";
 

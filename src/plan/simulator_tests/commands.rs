@@ -10,11 +10,7 @@ use lockstep_service::names::{group_of, vm_name};
 use super::files::{self, Random, volume_of};
 use super::steps::Run;
 use super::world::{ENGINE, World};
-use crate::apply::stages;
-use crate::engines::selection::Selection;
-use crate::moving::{Move, Parked, Phase};
-use crate::options::{Down, FromDocker, Order, Up};
-use crate::plan::{self, *};
+use crate::*;
 
 #[derive(Clone, Debug)]
 pub enum Command {
@@ -188,7 +184,7 @@ pub fn run(world: &mut World, project: &Project, command: &Command, conditions: 
         Command::Order(order) => {
             let scope = scope(project, &in_docker.iter().cloned().collect(), order)?;
             let local = Local { docker_volumes: world.in_docker.keys().cloned().collect(), ..Local::default() };
-            plan::order(project, &observe(world, project, &scope), (&scope, &local), order)?
+            crate::order(project, &observe(world, project, &scope), (&scope, &local), order)?
         }
         Command::Up(options) => {
             let wanted = &up.insert((wanted(world, project, options)?, options)).0;
@@ -206,7 +202,7 @@ pub fn run(world: &mut World, project: &Project, command: &Command, conditions: 
             let departure =
                 (!seen.leaving.is_empty()).then(|| departure((world, &seen), &part, rest.as_ref(), leaving));
             let moves = Moves { departure: departure.transpose()?, ..moves_in(world, project, wanted, options)? };
-            plan::up(project, &seen, (wanted, &moves), options)?
+            crate::up(project, &seen, (wanted, &moves), options)?
         }
         Command::Rollback => {
             let (saved, _) = world.snapshot.as_ref().context("there is no snapshot")?;
@@ -233,7 +229,7 @@ pub fn run(world: &mut World, project: &Project, command: &Command, conditions: 
         fault,
         record,
     };
-    tokio::runtime::Builder::new_current_thread().build()?.block_on(stages::run(&plan, &run))?;
+    tokio::runtime::Builder::new_current_thread().build()?.block_on(run_stages(&plan, &run))?;
     let (preview, writes) = (Preview::of(&project.name, &plan), conditions.budget - run.budget.get());
     *world = run.world.take();
     Ok(Outcome { preview, writes, fault: run.fault.take() })

@@ -1,4 +1,5 @@
 //! The steps of which plans consist. Each can be repeated, and copes with a failover since the observation.
+#![allow(missing_docs, reason = "a variant's name or comment covers its fields")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -6,12 +7,11 @@ use std::time::Duration;
 use lockstep_hypervisor::net::user::publish::Ports;
 
 use super::state::Link;
-use crate::directories::DirectoryCopy;
-use crate::moving::{Move, Phase};
+use crate::{DirectoryCopy, Move, Phase};
 
 /// What one step does.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Action {
+pub enum Action {
     Vm(String, OnVm),
     /// A VM, and one of its services.
     Service(String, String, OnService),
@@ -24,7 +24,7 @@ pub(crate) enum Action {
 
 /// The `changes` are lines for the user, without secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum OnVm {
+pub enum OnVm {
     /// Gets the image of its next guest to the hosts.
     SendImage,
     /// Lets its next boot have new copies of the host's files, of which this one differs.
@@ -53,7 +53,7 @@ pub(crate) enum OnVm {
 
 /// What new settings do to a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Effect {
+pub enum Effect {
     /// It runs on.
     Live,
     /// It is down, and boots with them.
@@ -63,7 +63,7 @@ pub(crate) enum Effect {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum OnService {
+pub enum OnService {
     /// Starts the service unless it runs, and boots its VM if need be.
     Start(Before),
     Restart {
@@ -87,7 +87,7 @@ pub(crate) enum OnService {
 
 /// The state of a service that is about to be started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Before {
+pub enum Before {
     Running,
     Down,
     /// An earlier step has stopped it with its VM.
@@ -95,7 +95,7 @@ pub(crate) enum Before {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum OnStorage {
+pub enum OnStorage {
     /// Records whose directories the volumes keep, and gives these volumes other names.
     Claim {
         renames: Vec<(Option<String>, String)>,
@@ -111,7 +111,7 @@ pub(crate) enum OnStorage {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum OnProject {
+pub enum OnProject {
     CreateNetwork(String),
     RemoveNetwork(String),
     /// Waits for those dependencies of a service that are `among` these.
@@ -152,7 +152,7 @@ pub(crate) enum OnProject {
 
 /// What a snapshot is taken for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Guard {
+pub enum Guard {
     /// An `up` that `starts` these services and VMs. The other fields are those of a `Safeguard`.
     Update {
         is_enabled: bool,
@@ -170,7 +170,7 @@ pub(crate) enum Guard {
 
 /// For the services that Docker runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum InDocker {
+pub enum InDocker {
     /// Notes that this computer's engine has these services.
     Record(Vec<String>),
     /// Notes that Docker does not have the current data of these services.
@@ -228,14 +228,14 @@ pub(crate) enum InDocker {
 
 /// What Docker Compose will probably do with a service.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Expected {
+pub enum Expected {
     Nothing,
     Start,
     Restart(String),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum InMove {
+pub enum InMove {
     /// Writes the record of the project's move.
     Record(Move),
     /// Takes this move out of the record, because Docker has its services again.
@@ -275,7 +275,7 @@ pub(crate) enum InMove {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum InRollback {
+pub enum InRollback {
     /// Copies these volumes of the snapshot under staged names, while the services run.
     Copy {
         snapshot: String,

@@ -12,7 +12,7 @@ use super::{InDocker, InRollback, Observed, Plan, Planner, Saved};
 use crate::services_of;
 
 /// The plan that brings a project back to a snapshot.
-pub(crate) fn rollback(project: &Project, seen: &Observed, saved: &Saved) -> anyhow::Result<Plan> {
+pub fn rollback(project: &Project, seen: &Observed, saved: &Saved) -> anyhow::Result<Plan> {
     let mut planner = Planner::new(project, seen);
     let present = planner.vms(&[])?;
     let before = present.iter().filter(|(vm, service)| seen.is_active(vm, service)).map(|(_, service)| service.clone());

@@ -3,25 +3,43 @@
 //!
 //! | module | what is in it |
 //! | --- | --- |
-//! | `state` | the inputs |
+//! | `options` | what the user asks for |
+//! | `state` | what was observed, and what the files ask for |
+//! | `record` | how far a move has come |
+//! | `services`, `selection`, `volumes` | which services and volumes a command means |
 //! | `action` | the steps |
 //! | `admission` | refuses a VM that could not boot |
 //! | `order` | arranges starts and stops by their dependencies |
 //! | `up`, `start`, `down`, `moves`, `rollback` | the plans of the commands |
 //! | `preview` | a plan in the user's words |
+//! | `words` | lists of names in messages |
+//! | `stages` | has an executor run the steps in their order |
+
+#[macro_use(note)]
+extern crate lockstep_hypervisor;
 
 mod action;
 mod admission;
 mod down;
 mod moves;
+mod options;
 mod order;
 mod preview;
+mod record;
 mod rollback;
+mod selection;
+mod services;
 #[cfg(test)]
 mod simulator_tests;
+mod stages;
 mod start;
 mod state;
+#[cfg(test)]
+#[path = "../../tests/support/test_project.rs"]
+mod test_project;
 mod up;
+mod volumes;
+mod words;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,17 +47,23 @@ use lockstep_cluster::scheduling::filter::PlacementErrors;
 use lockstep_compose::Project;
 use lockstep_spec::VmSpec;
 
-pub(crate) use self::action::*;
-pub(crate) use self::moves::{Leaving, abandon_move, rest_of_departure, scope_of_departure, to_docker, undo_arrival};
+pub use self::action::*;
+pub use self::moves::{Leaving, abandon_move, rest_of_departure, scope_of_departure, to_docker, undo_arrival};
+pub use self::options::*;
 pub use self::preview::{Line, Preview};
-pub(crate) use self::rollback::rollback;
-pub(crate) use self::state::*;
-pub(crate) use self::up::{one_off, up};
-use crate::options::Order;
+pub use self::record::*;
+pub use self::rollback::rollback;
+pub use self::selection::*;
+pub use self::services::*;
+pub use self::stages::*;
+pub use self::state::*;
+pub use self::up::{one_off, up};
+pub use self::volumes::*;
+pub use self::words::*;
 
 /// What a command will do.
 #[derive(Debug, Default)]
-pub(crate) struct Plan {
+pub struct Plan {
     /// They are printed before the first step.
     pub warnings: Vec<Warning>,
     /// A stage begins when all steps of the one before have succeeded. Its own steps run side by side.
@@ -48,24 +72,22 @@ pub(crate) struct Plan {
     pub conclusion: Vec<String>,
 }
 
+/// What the user should know before the first step.
 #[derive(Debug)]
-pub(crate) enum Warning {
+#[allow(missing_docs, reason = "a variant's comment covers its fields")]
+pub enum Warning {
+    /// A finished message.
     Text(String),
     /// A new VM will wait for a host that can be its standby.
-    NoStandby {
-        vm: String,
-        spec: Box<VmSpec>,
-        reasons: PlacementErrors,
-    },
+    NoStandby { vm: String, spec: Box<VmSpec>, reasons: PlacementErrors },
     /// A service of this VM is about to stop, and loses what it has written outside of its volumes.
-    Unsaved {
-        vm: String,
-        service: String,
-    },
+    Unsaved { vm: String, service: String },
 }
 
+/// An action, and its place in its stage.
 #[derive(Debug)]
-pub(crate) struct Step {
+pub struct Step {
+    /// What it does.
     pub action: Action,
     /// The steps of its stage that end before it begins.
     pub after: Vec<Edge>,
@@ -73,8 +95,9 @@ pub(crate) struct Step {
     pub advice: Option<String>,
 }
 
+/// What a step waits for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Edge {
+pub struct Edge {
     /// An index into the stage.
     pub step: usize,
     /// Whether the later step is left out if that one has failed.
@@ -89,7 +112,7 @@ impl Edge {
 
 /// What commands for existing services know beyond [`Observed`].
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Local {
+pub struct Local {
     /// For each VM whose copies of the host's files are old, a path that has changed.
     pub changed_files: BTreeMap<String, String>,
     /// For each service, the volumes for the `VOLUME`s of the image that this computer has for it.
@@ -99,6 +122,7 @@ pub(crate) struct Local {
 }
 
 impl Plan {
+    /// Those of all stages.
     pub fn actions(&self) -> impl Iterator<Item = &Action> {
         self.stages.iter().flatten().map(|step| &step.action)
     }
@@ -145,7 +169,7 @@ impl<'a> Planner<'a> {
 
     /// Each of the `named` services that has a VM, or each of all, after the name of that VM.
     fn vms(&self, named: &[String]) -> anyhow::Result<BTreeSet<(String, String)>> {
-        crate::vms_in(self.project, &self.seen.view, named)
+        vms_in(self.project, &self.seen.view, named)
     }
 
     /// Changes which services a later `up` still has to start.
@@ -164,7 +188,7 @@ impl<'a> Planner<'a> {
 }
 
 /// The services that an order is about, whether they exist or not. `in_docker`: all that Docker is to run.
-pub(crate) fn scope(project: &Project, in_docker: &BTreeSet<String>, order: &Order) -> anyhow::Result<Scope> {
+pub fn scope(project: &Project, in_docker: &BTreeSet<String>, order: &Order) -> anyhow::Result<Scope> {
     let whole = project.whole();
     let named = match order {
         Order::Start { services, with_dependencies } if !whole.services.is_empty() => {
@@ -190,9 +214,10 @@ pub(crate) fn scope(project: &Project, in_docker: &BTreeSet<String>, order: &Ord
 
 /// See [`scope`].
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Scope {
+pub struct Scope {
     /// The services of both engines. Empty: all.
     pub named: Vec<String>,
+    /// Those that Docker runs.
     pub in_docker: Vec<String>,
 }
 
@@ -201,10 +226,10 @@ impl Scope {
     /// engine has changed. Fails for a name that the project lacks.
     pub fn vms(&self, project: &Project, seen: &Observed) -> anyhow::Result<BTreeSet<(String, String)>> {
         let protected = Vec::from_iter(self.named.iter().filter(|name| !self.in_docker.contains(name)).cloned());
-        crate::vms_in(project, &seen.view, &protected)?;
-        let mut all = crate::vms_in(project, &seen.view, &[])?;
+        vms_in(project, &seen.view, &protected)?;
+        let mut all = vms_in(project, &seen.view, &[])?;
         all.retain(|(_, service)| match self.named.is_empty() {
-            true => !crate::is_left_out(project, service),
+            true => !is_left_out(project, service),
             false => self.named.contains(service),
         });
         Ok(all)
@@ -212,7 +237,7 @@ impl Scope {
 }
 
 /// The plan of a command for existing services.
-pub(crate) fn order(
+pub fn order(
     project: &Project,
     seen: &Observed,
     (scope, local): (&Scope, &Local),

@@ -9,9 +9,7 @@ use lockstep_operations::networks::{ListedContainer, Network};
 use lockstep_service::image_volumes;
 
 use super::{Action, Guard, InDocker, Local, OnProject, OnService, OnStorage, OnVm, Planner, Scope, Warning};
-use crate::engines::{quoted, volumes_in_docker};
-use crate::options::Down;
-use crate::{grace_of, is_left_out, one_offs, services_of};
+use crate::{Down, grace_of, is_left_out, one_offs, quoted, services_of, volumes_in_docker};
 
 /// Services, each after the name of its VM.
 type InVms = BTreeSet<(String, String)>;

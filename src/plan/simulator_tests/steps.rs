@@ -10,10 +10,9 @@ use lockstep_spec::VmSpec;
 
 use super::files::{self, Random, volume_of};
 use super::world::{DockerContainer, ENGINE, World, members};
-use crate::apply::stages::Executor;
-use crate::moving::{Move, Phase};
-use crate::options::Up;
-use crate::plan::{Action, InDocker, InMove, InRollback, OnProject, OnService, OnStorage, OnVm, Wanted};
+use crate::{
+    Action, Executor, InDocker, InMove, InRollback, Move, OnProject, OnService, OnStorage, OnVm, Phase, Up, Wanted,
+};
 
 const KILLED: &str = "the command was killed";
 
@@ -73,7 +72,10 @@ impl Run<'_> {
 
     /// A write that cannot be refused.
     fn change<T>(&self, change: impl FnOnce(&mut World) -> T) -> anyhow::Result<()> {
-        self.write(|world| Ok(drop(change(world))))
+        self.write(|world| {
+            change(world);
+            Ok(())
+        })
     }
 
     fn write_settings(&self, vm: &str) -> anyhow::Result<()> {
@@ -193,6 +195,17 @@ impl Run<'_> {
         })
     }
 
+    fn change_containers<'s>(
+        &self,
+        services: impl IntoIterator<Item = &'s String>,
+        change: impl Fn(&String, &mut DockerContainer),
+    ) -> anyhow::Result<()> {
+        self.for_each_container(services, |service, container| {
+            change(service, container);
+            Ok(())
+        })
+    }
+
     fn run_container(&self, service: &String, container: &mut DockerContainer) -> anyhow::Result<()> {
         ensure!(!container.is_barred, "Docker refuses to start `{service}`");
         container.is_running = true;
@@ -206,7 +219,7 @@ impl Run<'_> {
                 self.change(|world| world.recorded.extend(services.iter().map(|it| (it.clone(), ENGINE.into()))))
             }
             InDocker::Forget(services) => self.change(|world| world.recorded.retain(|it, _| !services.contains(it))),
-            InDocker::Create { new, .. } => self.for_each_container(new, |service, it| Ok(it.image = image(service))),
+            InDocker::Create { new, .. } => self.change_containers(new, |service, it| it.image = image(service)),
             InDocker::Up { services, .. } => {
                 self.for_each_container(services.iter().map(|it| &it.0), |service, container| {
                     let options = self.up.context("only `up` has options")?.1;
@@ -223,7 +236,7 @@ impl Run<'_> {
                 self.for_each_container(services, |it, own| self.run_container(it, own))
             }
             InDocker::Stop { services, .. } => {
-                self.for_each_container(services.iter().map(|it| &it.0), |_, it| Ok(it.is_running = false))
+                self.change_containers(services.iter().map(|it| &it.0), |_, it| it.is_running = false)
             }
             InDocker::Remove { services, .. } | InDocker::RemoveOrphans { services, .. } => {
                 self.change(|world| world.containers.retain(|service, _| !services.contains(service)))
@@ -313,15 +326,16 @@ impl Run<'_> {
                     Ok(())
                 })
             }),
-            InMove::StopContainers(services) => self.for_each_container(services, |_, it| Ok(it.is_running = false)),
+            InMove::StopContainers(services) => self.change_containers(services, |_, it| it.is_running = false),
             InMove::Complete => {
                 for volume in self.record()?.volumes.keys() {
                     self.write(|world| {
                         let number = world.catalogue.volume(&staged(volume))?.number;
-                        Ok(world.in_store.entry(number).or_default().1 = world.in_docker[volume])
+                        world.in_store.entry(number).or_default().1 = world.in_docker[volume];
+                        Ok(())
                     })?;
                 }
-                self.for_each_container(&parked(&self.record()?), |_, it| Ok(it.is_barred = true))
+                self.change_containers(&parked(&self.record()?), |_, it| it.is_barred = true)
             }
             InMove::Commit { .. } => self.write(|world| {
                 for volume in self.record()?.volumes.keys() {

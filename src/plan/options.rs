@@ -1,8 +1,8 @@
 //! What the user asks of the commands that change a project.
 
+use std::path::{Component, Path, PathBuf};
+use std::str::FromStr;
 use std::time::Duration;
-
-use crate::data_choice::DataChoice;
 
 /// Whether a command carries its plan out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,23 +47,57 @@ pub struct Up {
 }
 
 impl Up {
-    pub(crate) fn is_named(&self, service: &String) -> bool {
+    /// Whether the command means this service, and not only as a dependency.
+    pub fn is_named(&self, service: &String) -> bool {
         self.services.is_empty() || self.services.contains(service)
     }
 
     /// Whether the command asks for a new start of this service, although nothing may have changed.
-    pub(crate) fn is_recreated(&self, service: &String) -> bool {
+    pub fn is_recreated(&self, service: &String) -> bool {
         self.is_named(service) && self.recreates == Some(true)
     }
 
     /// Whether services that exist get the settings of the files.
-    pub(crate) fn changes_existing(&self) -> bool {
+    pub fn changes_existing(&self) -> bool {
         self.recreates != Some(false)
     }
 
     /// Whether Docker's containers that exist stay as they are.
-    pub(crate) fn keeps_containers(&self) -> bool {
+    pub fn keeps_containers(&self) -> bool {
         !self.changes_existing() || self.from_docker == FromDocker::All
+    }
+}
+
+/// Where the data of a directory come from: a value of `--data-from`.
+#[derive(Clone, Debug)]
+pub struct DataChoice {
+    /// As the user has written it.
+    pub directory: PathBuf,
+    /// `None`: [`DataChoice::HOST`].
+    pub volume: Option<String>,
+}
+
+impl FromStr for DataChoice {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let parts = text.rsplit_once('=').filter(|(directory, source)| !directory.is_empty() && !source.is_empty());
+        let (directory, source) = parts.ok_or("write it as DIR=VOLUME or DIR=host, for example ./data=host")?;
+        Ok(DataChoice { directory: directory.into(), volume: (source != Self::HOST).then(|| source.into()) })
+    }
+}
+
+impl DataChoice {
+    /// Stands for the files that the directory has on this computer.
+    pub const HOST: &str = "host";
+
+    /// The choice's directory as the project has it: absolute, and without `..`.
+    pub fn path(&self, project: &Path) -> PathBuf {
+        let mut path = PathBuf::new();
+        for part in project.join(&self.directory).components() {
+            if part == Component::ParentDir { _ = path.pop() } else { path.push(part) }
+        }
+        path
     }
 }
 
@@ -123,7 +157,7 @@ pub enum Order {
 
 impl Order {
     /// The command's name.
-    pub(crate) fn name(&self) -> &'static str {
+    pub fn name(&self) -> &'static str {
         match self {
             Order::Start { .. } => "start",
             Order::Restart { .. } => "restart",
