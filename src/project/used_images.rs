@@ -1,13 +1,10 @@
 //! The images that the services' VMs have. A tag may have moved since they were created.
 
 use anyhow::Context;
-use lockstep_image::bind;
 use lockstep_image::reference::{Reference, Version};
 use lockstep_image::store::{Pulled, Store};
-use lockstep_operations::roots::{files_of, first_difference};
+use lockstep_service::images::ran::Ran;
 use lockstep_service::names::own_name;
-use lockstep_spec::VmSpec;
-use lockstep_spec::root_files::ProgramRoot;
 use serde::Serialize;
 
 use super::Stack;
@@ -40,29 +37,6 @@ fn created(store: &Store, image: &Pulled) -> Option<String> {
 }
 
 impl Stack<'_> {
-    /// The one of these images that a service has in a pod, whose record has no digests.
-    async fn image_in_pod(
-        &self,
-        spec: &VmSpec,
-        service: &str,
-        store: &Store,
-        all: Vec<Pulled>,
-    ) -> anyhow::Result<Option<Pulled>> {
-        let root = ProgramRoot::all(spec)?.into_iter().find(|root| root.service.as_deref() == Some(service));
-        let Some(root) = root.filter(|_| !all.is_empty()) else { return Ok(None) };
-        let places = Vec::from_iter(root.mounts.host.iter().map(|files| root.place_of(files)));
-        let mut own = root.files(&files_of(&*self.managed.view()?, spec).await?)?;
-        places.iter().for_each(|place| bind::blank_out(&mut own, place));
-        for image in all {
-            let Ok((_, mut files)) = lockstep_machine::image::open(&store.roots().path(image.root)) else { continue };
-            places.iter().for_each(|place| bind::blank_out(&mut files, place));
-            if first_difference(&own, &files)?.is_none() {
-                return Ok(Some(image));
-            }
-        }
-        Ok(None)
-    }
-
     /// The images of the `named` services that have VMs, or of all.
     pub(super) async fn images_of_vms(&self, named: &[String]) -> anyhow::Result<Vec<UsedImage>> {
         let (store, mut used) = (Store::open()?, Vec::new());
@@ -82,8 +56,12 @@ impl Stack<'_> {
             let (id, image) = if member.is_none() {
                 let id = spec.origin().and_then(|origin| Some(origin.split_once('@')?.1.to_owned()));
                 (id.clone(), related.into_iter().find(|image| Some(image.digest.to_string()) == id))
+            } else if related.is_empty() {
+                (None, None)
             } else {
-                let image = self.image_in_pod(&spec, &service, &store, related).await?;
+                // A pod's record has no digests, so its files tell.
+                let ran = Ran::in_vm(&*self.managed.view()?, &spec, &store).await?.remove(&service);
+                let image = ran.map(|ran| ran.find_in(&store)).transpose()?.flatten();
                 (image.as_ref().map(|image| image.digest.to_string()), image)
             };
             let text = name.to_string();

@@ -51,7 +51,7 @@ fn the_second_command_waits_for_a_living_holder_and_never_for_a_dead_one() {
     for host in ["a", "b", "c"] {
         computers.crash(host);
         computers.prints("d", "lockstep vms", "shop-db");
-        computers.reboot(host);
+        computers.run(host, "true");
         computers.prints("d", "lockstep cluster status", "survives the loss of any");
     }
     assert!(!second.output().contains("stopped"), "{}", second.output());
