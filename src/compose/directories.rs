@@ -15,12 +15,23 @@ use crate::{Project, Service, Volume, VolumeMount, paths};
 
 const PREFIX: &str = "dir-";
 
-/// Inside the project, it does not depend on where the project is checked out.
-fn key(project: &Path, directory: &Path) -> String {
-    let path = directory.strip_prefix(project).unwrap_or(directory);
+/// A path as a part of a volume's name. Inside the project, it does not depend on where the project is checked out.
+pub(crate) fn spelling(project: &Path, path: &Path) -> String {
+    let path = path.strip_prefix(project).unwrap_or(path);
     let name = path.file_name().map_or("project".into(), |name| name.to_string_lossy());
     let name: String = name.chars().filter(|c| c.is_ascii_alphanumeric() || "_.-".contains(*c)).take(32).collect();
-    format!("{PREFIX}{name}-{:08x}", xxhash_rust::xxh3::xxh3_64(path.as_os_str().as_encoded_bytes()) as u32)
+    format!("{name}-{:08x}", xxhash_rust::xxh3::xxh3_64(path.as_os_str().as_encoded_bytes()) as u32)
+}
+
+fn key(project: &Path, directory: &Path) -> String {
+    format!("{PREFIX}{}", spelling(project, directory))
+}
+
+/// The project and the key in a volume's name, if the key is `prefix` and a [`spelling`].
+pub(crate) fn split<'a>(name: &'a str, prefix: &str) -> Option<(&'a str, &'a str)> {
+    let at = name.find(&format!("_{prefix}"))?;
+    let hash = name.rsplit_once('-')?.1;
+    (hash.len() == 8 && hash.chars().all(|c| c.is_ascii_hexdigit())).then(|| (&name[..at], &name[at + 1..]))
 }
 
 impl Project {
@@ -31,9 +42,7 @@ impl Project {
 
     /// The project and the key in such a name.
     pub fn split_directory_volume(name: &str) -> Option<(&str, &str)> {
-        let at = name.find(&format!("_{PREFIX}"))?;
-        let hash = name.rsplit_once('-')?.1;
-        (hash.len() == 8 && hash.chars().all(|c| c.is_ascii_hexdigit())).then(|| (&name[..at], &name[at + 1..]))
+        split(name, PREFIX)
     }
 }
 

@@ -38,6 +38,9 @@ impl Project {
         let mut part = self.whole().only(names);
         part.volumes.retain(|key, _| !self.volumes.contains_key(key));
         part.services.values_mut().for_each(|it| it.volumes.retain(|mount| !self.volumes.contains_key(&mount.volume)));
+        for file in part.services.values_mut().flat_map(|service| &mut service.files) {
+            file.volume.take_if(|name| self.kept_files().any(|kept| name.starts_with(&self.file_volume(kept.path))));
+        }
         part
     }
 

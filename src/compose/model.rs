@@ -244,6 +244,10 @@ pub struct FileMount {
     pub mode: Option<u32>,
     /// Whether the service may change its copy.
     pub is_writable: bool,
+    /// If it is in `volumes`: the absolute path that the files name. Its source may be the cluster's copy of that.
+    pub bound: Option<PathBuf>,
+    /// The real name of the volume that keeps what the services of its VM write to the file.
+    pub volume: Option<String>,
     pub(crate) declared: Declared,
 }
 

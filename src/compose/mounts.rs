@@ -10,7 +10,7 @@ use crate::field::Field;
 use crate::keys::{SERIAL_ADVICE, is_serial};
 use crate::model::Declared;
 use crate::resources::{Bind, Found, Resources};
-use crate::{FileMount, FileSource, Service, VolumeMount};
+use crate::{FileMount, FileSource, Service, VolumeMount, kept_files};
 
 /// An entry of `volumes`.
 pub(crate) struct Entry<'a> {
@@ -102,6 +102,8 @@ pub(crate) fn read<'a>(field: &Field<'a>, service: &mut Service, resources: &mut
                 gid: id("gid"),
                 mode,
                 is_writable: false,
+                bound: None,
+                volume: None,
                 declared,
             });
         }
@@ -208,8 +210,8 @@ fn bind<'a>(field: Field<'a>, service: &str, written: &str, target: String, read
         (Found::Directory, false) if ["/run", "/var/run"].iter().any(|run| path == Path::new(run)) => {
             return field.invalid(format!("{written} has the host's sockets, which a VM cannot reach; connect by TCP"));
         }
-        (Found::File, false) => field.warn(format!(
-            "`{written}` is copied into the image, so what the service writes there is lost when it ends; mark it `:ro`"
+        (Found::File, false) if kept_files::is_of_system(&path, &target) => field.notice(format!(
+            "{target} is a file of the system, so what the service writes there is lost when it ends; mark it `:ro`"
         )),
         (Found::File | Found::Directory | Found::Nothing, _) => {}
     }
@@ -225,6 +227,8 @@ fn copy(Bind { field, path, found, target, read_only, .. }: &Bind<'_>) -> Option
         gid: None,
         mode: None,
         is_writable: !read_only,
+        bound: Some(path.clone()),
+        volume: None,
         declared: Declared::Bind,
     })
 }

@@ -12,8 +12,8 @@ use crate::keys::{self, Use};
 use crate::relations::{self, Names};
 use crate::resources::{self, Resources};
 use crate::{
-    Project, Protection, Service, Source, blame, directories, engines, groups, host_keys, order, protection, schedule,
-    service,
+    Project, Protection, Service, Source, blame, directories, engines, groups, host_keys, kept_files, order,
+    protection, schedule, service,
 };
 
 const MAX_SERVICES: usize = 1000;
@@ -102,6 +102,7 @@ fn read_services<'a>(
     (project.services, project.networks, project.volumes) = (services, networks, volumes);
     project.needs = host_keys::read(root, fields);
     groups::read(project, fields);
+    kept_files::read(project, fields);
     Ok(())
 }
 

@@ -15,6 +15,7 @@
 //! | [`update`] | boots it again with a new image or setting |
 //! | [`lifecycle`] | the steps that start and remove it |
 //! | [`requests`] | starts and stops VMs and services for the web page |
+//! | [`guest_files`] | reads a file of its guest |
 //! | [`console_output`] | reads its output from its console |
 //! | [`logs`] | merges its output from the files of all agents |
 //! | `monitor` | what a project's services use, and what happens to them |
@@ -26,6 +27,7 @@
 extern crate lockstep_hypervisor;
 
 pub mod console_output;
+pub mod guest_files;
 pub mod interrupted;
 pub mod lifecycle;
 pub mod logs;

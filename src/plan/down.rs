@@ -259,9 +259,7 @@ impl Planner<'_> {
             self.delete_unused_volumes(volumes)?;
             for name in &directories {
                 let command = self.seen.command("volume delete", name);
-                self.warn(format!(
-                    "the volume `{name}` stays, as a directory of the host would. To delete it: {command}"
-                ));
+                self.warn(format!("the volume `{name}` stays, as the host's files would. To delete it: {command}"));
             }
             if self.seen.is_lone && is_for_all && directories.is_empty() {
                 self.then(OnProject::RecordLone(false));
@@ -332,6 +330,7 @@ impl Planner<'_> {
                 if volume.host_directory.is_some() { &mut directories } else { &mut volumes }
                     .insert(volume.name.clone());
             }
+            directories.extend(service.kept_files().map(|file| file.volume.to_owned()));
             volumes.extend(local.image_volumes.get(&service.name).into_iter().flatten().cloned());
         }
         for (vm, service) in gone {

@@ -4,19 +4,31 @@ use std::collections::BTreeSet;
 
 use anyhow::bail;
 use lockstep_cluster::state::View;
-use lockstep_compose::Project;
+use lockstep_compose::{KeptFile, Project};
 use lockstep_operations::volumes::owners;
 use lockstep_store::catalogue::{Catalogue, CatalogueError, SizedBy};
 use lockstep_store::growth::INITIAL_BYTES;
 
 use crate::project_of;
 
-/// Whether the files declare this volume, or it is the project's for a directory or for an image's `VOLUME`.
+/// Whether a volume is the project's for a file.
+pub fn is_for_file_of(project: &Project, volume: &str) -> bool {
+    Project::split_file_volume(volume).is_some_and(|(owner, _)| owner == project.name)
+        && project.volumes.values().all(|declared| declared.name != volume)
+}
+
+/// The volumes in which a service may have its version of a file. Which one it mounts depends on the other services.
+pub fn file_volumes_for(project: &Project, file: &KeptFile<'_>) -> [String; 2] {
+    [project.file_volume(file.path), project.private_file_volume(file.path, file.service)]
+}
+
+/// Whether the files declare this volume, or it is the project's for a directory, for a file or for an image's `VOLUME`.
 pub fn is_of(project: &Project, volume: &str) -> bool {
     let is_hash = |text: &str| text.len() == 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let is_anonymous = |service| volume.strip_prefix(&format!("{}_{service}_", project.name)).is_some_and(is_hash);
     project.volumes.values().any(|declared| declared.name == volume)
         || Project::split_directory_volume(volume).is_some_and(|(owner, _)| owner == project.name)
+        || is_for_file_of(project, volume)
         || project.services.keys().any(is_anonymous)
 }
 
@@ -24,6 +36,9 @@ pub fn is_of(project: &Project, volume: &str) -> bool {
 pub fn is_only_of(part: &Project, volume: &str) -> bool {
     match Project::split_directory_volume(volume) {
         Some(_) => part.volumes.values().any(|own| own.name == volume),
+        None if is_for_file_of(part, volume) => {
+            part.kept_files().any(|file| file_volumes_for(part, &file).iter().any(|name| name == volume))
+        }
         None => is_of(part, volume),
     }
 }

@@ -123,6 +123,7 @@ impl Stack<'_> {
 
     /// Warns of edited files in all directories of these services.
     pub(super) async fn warn_of_edits(&self, services: &[String]) -> anyhow::Result<()> {
+        super::file_volumes::check_edits(self, services).await?;
         let services = services.iter().filter_map(|name| self.project.services.get(name));
         let mut directories = Directory::of_services(self.project, services);
         directories.retain(|directory| !directory.is_seed);

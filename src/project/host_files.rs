@@ -117,6 +117,12 @@ impl Stack<'_> {
         Some(Renewal { image, files, path, services: services.into() })
     }
 
+    /// Lets the next boot of a VM have the files of these services as they are now. Returns whether any have changed.
+    pub(super) async fn renew_files_now(&self, vm: &str, services: &[String]) -> anyhow::Result<bool> {
+        let Some((image, files, path)) = self.changed_files(vm, services).await? else { return Ok(false) };
+        self.renew_files(vm, &Renewal { image, files, path, services: services.into() }).await.map(|()| true)
+    }
+
     /// Lets the next boot of a VM have the new copies.
     pub(super) async fn renew_files(&self, vm: &str, renewal: &Renewal) -> anyhow::Result<()> {
         let Renewal { image, files, path, services } = renewal;

@@ -86,6 +86,9 @@ pub(super) struct Identity {
     pub readers: BTreeSet<String>,
     /// The paths in the directory that `cp` has copied in since, and when, in nanoseconds since 1970.
     pub copied: BTreeMap<PathBuf, u64>,
+    /// If it keeps a file: the digest of a version of the host that had nothing new for it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub settled: Option<String>,
 }
 
 /// What a service runs, in any version.
@@ -172,6 +175,12 @@ impl Identity {
         self.on_computer_of(here).any(|it| it.has_inode_of(here) || it.path() == here.path())
     }
 
+    /// Whether the last command that has used the volume had it `here`.
+    pub fn was_last_at(&self, here: &Location) -> bool {
+        let is_here = |it: &Location| it.has_inode_of(here) || (it.computer, it.path()) == (here.computer, here.path());
+        self.locations.last().is_none_or(is_here)
+    }
+
     /// Whether its project has reached it by the same relative path, such as `../data`.
     pub fn has_relative_path_of(&self, here: &Location) -> bool {
         self.locations.iter().any(|it| it.relative() == here.relative())
@@ -190,7 +199,12 @@ impl Identity {
 
     /// Whether the project keeps a directory inside `here`.
     pub fn keeps_inner(&self, here: &Location) -> bool {
-        self.on_computer_of(here).any(|it| it.path().starts_with(here.path()))
+        self.inner_path(here).is_some()
+    }
+
+    /// The path of what it keeps inside `here`.
+    pub fn inner_path(&self, here: &Location) -> Option<PathBuf> {
+        self.on_computer_of(here).map(Location::path).find(|path| path.starts_with(here.path())).map(Into::into)
     }
 
     /// Whether its project looks like this one, in a folder that is gone or on another computer. A folder that is still

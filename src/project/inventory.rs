@@ -142,8 +142,12 @@ impl<'a> Inventory<'a> {
 
     /// The volumes that keep directories, and that the project does not mount.
     fn others(&self) -> impl Iterator<Item = &String> {
-        let keeps_one =
-            |name: &&String| Project::split_directory_volume(name).is_some() || self.identity(name).is_some();
+        let keeps_one = |name: &&String| {
+            let is_for_a_file = Project::split_file_volume(name.rsplit_once(SET_ASIDE).map_or(name, |it| it.0))
+                .is_some()
+                || Project::split_file_volume(name).is_some();
+            Project::split_directory_volume(name).is_some() || (self.identity(name).is_some() && !is_for_a_file)
+        };
         let is_mounted = |name: &String| self.stack.project.volumes.values().any(|volume| volume.name == *name);
         self.catalogue.volumes.keys().filter(keeps_one).filter(move |name| !is_mounted(name))
     }

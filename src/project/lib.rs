@@ -19,6 +19,7 @@
 //! | `edits` | warns of files that have changed on the host since |
 //! | `conflicts` | finds those that the services have changed too |
 //! | [`files`] | reads a project from the cluster's files |
+//! | `file_volumes` | the volumes that keep what services write to mounted files |
 //! | `backup` | saves and restores all volumes |
 //! | `safeguard` | takes the snapshot before an update |
 //! | `rollback` | the snapshot that the project goes back to |
@@ -55,6 +56,7 @@ mod edits;
 pub mod engines;
 mod exits;
 mod external;
+mod file_volumes;
 pub mod files;
 mod first_up;
 mod growth;

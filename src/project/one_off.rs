@@ -86,7 +86,10 @@ fn step<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
 
 /// Whether the service has something that only one VM can have.
 fn needs_its_vm(service: &Service) -> bool {
-    !service.volumes.is_empty() || !service.volumes_from.is_empty() || service.network_of.is_some()
+    service.files.iter().any(|file| file.volume.is_some())
+        || !service.volumes.is_empty()
+        || !service.volumes_from.is_empty()
+        || service.network_of.is_some()
 }
 
 impl<'a> OneOff<'a> {
@@ -268,6 +271,7 @@ impl<'a> OneOff<'a> {
             let existing = BTreeSet::from_iter(known.newest().catalogue.volumes.keys().cloned());
             if let Err(error) = stack.vm_of(self.service) {
                 let named = own.volumes.iter().map(|mount| self.project.volumes[&mount.volume].name.clone());
+                let named = named.chain(own.files.iter().filter_map(|file| file.volume.clone()));
                 ensure!(
                     named.chain(image_volumes::of_image(self.project, &own)?).any(|it| existing.contains(&it)),
                     error
@@ -299,6 +303,9 @@ impl<'a> OneOff<'a> {
             for mount in own.volumes.extract_if(.., |mount| taken.contains(&self.project.volumes[&mount.volume].name)) {
                 note!("warning: {} is left out, because `{vm}` has its volume: name a service there", mount.target);
             }
+            for file in own.files.extract_if(.., |file| file.volume.as_ref().is_some_and(|it| taken.contains(it))) {
+                note!("warning: {} is left out, because `{vm}` has its volume: name a service there", file.target);
+            }
             for from in own.volumes_from.extract_if(.., |from| stack.vm_of(&from.service).is_ok_and(|its| its == *vm)) {
                 note!("warning: the volumes of `{}` are left out, because `{vm}` has them", from.service);
             }
@@ -313,6 +320,7 @@ impl<'a> OneOff<'a> {
             let mut names =
                 path.ancestors().map(|above| self.project.anonymous_volume(&service.name, &above.to_string_lossy()));
             if service.volumes.iter().any(|mount| path.starts_with(&mount.target))
+                || service.kept_files().any(|file| path == Path::new(file.target))
                 || names.any(|name| of_image.contains(&name) && existing.contains(&name))
             {
                 return Ok(true);

@@ -16,7 +16,8 @@ use super::host_files::{leave_out_seeds, take_sources};
 
 impl Stack<'_> {
     pub(super) fn declared_volumes(&self) -> BTreeSet<String> {
-        self.project.volumes.values().map(|volume| volume.name.clone()).collect()
+        let of_files = self.project.kept_files().map(|file| file.volume.to_owned());
+        self.project.volumes.values().map(|volume| volume.name.clone()).chain(of_files).collect()
     }
 
     pub(super) async fn begin_safeguard(&self, is_enabled: bool) -> Option<Safeguard> {

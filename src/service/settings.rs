@@ -2,6 +2,7 @@
 
 pub mod check;
 pub mod host_names;
+mod kept_files;
 mod pod;
 mod stored;
 
@@ -41,6 +42,7 @@ use lockstep_spec::protection::{LogChoice, MachineLog};
 use lockstep_spec::{Image, RestartPolicy, VmSpec, launch};
 use xxhash_rust::xxh3::xxh3_64;
 
+pub use self::stored::files_in_memory::keep_files_from_next_boot;
 use super::image_volumes;
 use super::images::Images;
 use crate::names::{container_name, group_of, vm_name};
@@ -73,6 +75,8 @@ pub struct Settings<'a> {
     assembled: Option<PathBuf>,
     /// The VM's present root image, if it stays because it differs only by the directories of `from`.
     kept_image: Option<Image>,
+    /// The program with its kept files, while its VM is to run on without those.
+    withheld: Option<Program>,
     restart: Restart,
     /// The id of a VM for one command. Such a VM never replaces another one of its name.
     one_off_id: Option<u32>,
@@ -136,6 +140,7 @@ fn add_mounts(project: &Project, service: &Service, program: &mut Program) -> an
     for file in &service.files {
         program.volumes.push(host_files(&source_of(project, service, file)?, &file.target)?);
         program.writable_files.extend(file.is_writable.then(|| file.target.clone()));
+        program.kept_files.extend(kept_files::share_of(file));
         let root = matches!(file.source, FileSource::Text(_)).then_some(0);
         let numbers = [file.uid.or(root), file.gid.or(root), file.mode];
         if numbers != [None; 3] {
@@ -339,8 +344,9 @@ impl<'a> Settings<'a> {
         add_mounts(project, service, &mut options.program)?;
         // A container is checked with its pod, because it may get mounts of the others.
         if shares.is_none() {
+            kept_files::add_volumes(&mut options.program)?;
             // The disk's sizes only go into the kernel's command line.
-            let disk = vec![0; image_volumes.len() + service.volumes.len()];
+            let disk = vec![0; options.program.mounts()?.named.len()];
             options.boot(Root::Image(&root), &arguments, &disk, Unkept::Accept)?;
         }
         let program = &mut options.program;
@@ -369,6 +375,7 @@ impl<'a> Settings<'a> {
             shares,
             assembled: None,
             kept_image: None,
+            withheld: None,
             one_off_id: None,
             notices,
             restart: service.restart,

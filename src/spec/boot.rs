@@ -15,7 +15,7 @@ use lockstep_machine::machine::root_image;
 use lockstep_machine::machine::snapshot::RootImageId;
 use nix::sys::signal::Signal;
 
-use super::mounts::{FileAccess, HostFiles, Mounts};
+use super::mounts::{FileAccess, HostFiles, Mounts, NamedVolume, Share};
 use super::options::Options;
 use super::program::{Program, Variable};
 use super::root_files::{open_with_host_files, stashed, warn_of_data_in_memory, warn_of_data_off_the_disk};
@@ -135,7 +135,8 @@ impl Program {
             (false, _) if is_image => warn_of_data_off_the_disk(&files, &volumes)?,
             (true, Unkept::Accept) | (false, _) => {}
         }
-        let settings = self.settings_below(&files, &mounts, &start.directory, &covered)?;
+        let mut settings = self.settings_below(&files, &mounts, &start.directory, &covered)?;
+        settings.extend(self.kept_file_settings(&mounts.named, &covered)?);
         let settings: String = settings.iter().map(|(name, value)| format!("{name}={} ", encode(value))).collect();
         Ok(LinuxBoot { root, command_line: settings + &self.command_line(vm, &start, &mounts, disk) })
     }
@@ -297,6 +298,25 @@ impl Program {
         self.settings_below(image, mounts, directory, &self.covered(mounts.named.len().max(mounts.disk.len()))?)
     }
 
+    /// The kernel's settings for its kept files. `named`: the volumes of its VM. `covered`: the directories of its own
+    /// volumes and tmpfs.
+    pub(super) fn kept_file_settings(
+        &self,
+        named: &[NamedVolume],
+        covered: &[String],
+    ) -> anyhow::Result<Vec<(&'static str, String)>> {
+        let mounts = self.mounts()?;
+        let setting = |Share { volume, directory: target, read_only, .. }: &Share| {
+            let slot = named.iter().position(|known| known.name == *volume);
+            let slot = slot.with_context(|| format!("the VM lacks the volume `{volume}`, which keeps {target}"))?;
+            let files = mounts.host.iter().find(|files| files.target == *target);
+            let files = files.with_context(|| format!("`{volume}` keeps {target}, but no file is mounted there"))?;
+            let source = stashed(files, &mounts, covered).unwrap_or_else(|| target.clone());
+            Ok(("keep", format!("{slot}:{}:{source}:{target}", if *read_only { "ro" } else { "rw" })))
+        };
+        self.kept_files.iter().map(setting).collect()
+    }
+
     /// The kernel's settings for a guest whose volumes and tmpfs are at the directories `covered`.
     fn settings_below(
         &self,
@@ -316,11 +336,13 @@ impl Program {
         for files in &mounts.host {
             // An image of release 0.3 has no stash.
             let stashed = stashed(files, mounts, covered).filter(|place| image.resolve(Path::new(place)).is_some());
-            settings.extend(stashed.iter().map(|_| ("bind", files.target.clone())));
+            let is_kept = self.kept_files.iter().any(|kept| kept.directory == files.target);
+            settings.extend(stashed.iter().filter(|_| !is_kept).map(|_| ("bind", files.target.clone())));
             let (is_stashed, place) = (stashed.is_some(), stashed.unwrap_or_else(|| files.target.clone()));
             let access = self.file_access.iter().filter(|access| access.target == files.target);
             settings.extend(access.map(|it| ("access", FileAccess { target: place.clone(), ..*it }.to_string())));
             match self.writable_files.contains(&files.target) {
+                _ if is_kept => {}
                 true => settings.extend((!is_stashed).then_some(("writable", place))),
                 false => settings.push(("readonly", place)),
             }

@@ -101,6 +101,8 @@ impl Program {
         let program = Program { env: self.env.iter().filter_map(own).collect(), ..container.program.clone() };
         let mut settings = vec![("name", name.clone())];
         settings.extend(program.container_settings(files, arguments, &container.volume_directories())?);
+        let covered = [container.volume_directories(), program.covered(0)?].concat();
+        settings.extend(program.kept_file_settings(&named, &covered)?);
         for share in shares {
             let slot = named.iter().position(|volume| volume.name == share.volume);
             let slot = slot.with_context(|| format!("the VM lacks the volume `{}`", share.volume))?;

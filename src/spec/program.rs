@@ -60,6 +60,8 @@ pub struct Program {
     pub is_read_only: bool,
     /// The places of those files of the host whose copies it may change.
     pub writable_files: Vec<String>,
+    /// The files of the host whose changes a volume of its VM keeps, each with its place as the directory.
+    pub kept_files: Vec<Share>,
     /// Whether its standard input is `/dev/null`.
     pub has_no_input: bool,
     /// More entries for its `/etc/hosts`, each as `NAME=ADDRESS`.
@@ -135,6 +137,7 @@ impl Table for Program {
             shm_bytes,
             is_read_only,
             writable_files,
+            kept_files,
             has_no_input,
             extra_hosts,
             search_domains,
@@ -175,6 +178,7 @@ impl Table for Program {
             Setting::shown("shm-size", shm_bytes),
             Setting::hidden("read-only", is_read_only),
             Setting::shown_dependent("writable-file", writable_files),
+            Setting::shown_dependent("kept-file", kept_files),
             Setting::dependent("no-stdin", has_no_input),
             Setting::shown_dependent("extra-host", extra_hosts),
             Setting::shown_dependent("search-domain", search_domains),

@@ -28,6 +28,7 @@ pub mod drain;
 pub mod fill;
 pub mod ids;
 mod image;
+pub mod kept_file;
 pub mod listing;
 pub mod new_volume;
 mod node;

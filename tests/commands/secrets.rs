@@ -15,7 +15,7 @@ const SECRET: &str = "hush-";
 const PUBLIC: &str = "volume tmpfs file-access workdir user stop-signal hostname health-interval health-timeout
     health-start-period health-start-interval health-retries strace compose-service kernel initrd cpus ulimit sysctl
     shm-size writable-file extra-host search-domain pod-started host-gateway docker-socket forward-dns address
-    open-port";
+    open-port kept-file";
 
 /// A service with a VM of its own, and a pod.
 const PROJECT: &str = r#"

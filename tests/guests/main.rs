@@ -35,6 +35,7 @@ mod linux_network;
 mod linux_volume;
 mod linux_wraps;
 mod lookup;
+mod mounted_files;
 mod named_volumes;
 mod neighbours;
 mod networks;

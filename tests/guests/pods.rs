@@ -334,7 +334,7 @@ fn the_kernel_carries_keys_out_unless_release_0_4_has_created_the_service() {
     assert_eq!(probe(), "1024 1024 old 2000000");
     user.write("compose.yaml", [SMALL, &file(6000)].concat());
     user.gets("compose up -d");
-    assert_eq!(probe(), "6000 6000 ro old new 1044480");
+    assert_eq!(probe(), "6000 6000 ro old new new 1044480");
 }
 
 #[test]

@@ -92,13 +92,18 @@ fn is_meant(owner: &Owner, name: Option<&str>) -> bool {
     name.is_none_or(|name| name == owner.name() || name == key(owner))
 }
 
-/// A volume by its name, by its key in the project's files, or by the directory that it keeps there.
+/// A volume by its name, by its key in the project's files, or by the directory or file that it keeps there.
 fn volume_in<V>(volumes: &BTreeMap<String, V>, owner: &Owner, name: &str) -> anyhow::Result<String> {
     let project = Project { name: owner.name().into(), ..Project::default() };
-    let of_directory = project.directory_volume(Path::new(name.trim_start_matches("./").trim_end_matches('/')));
-    let found = [name.to_owned(), format!("{}_{name}", owner.name()), of_directory]
-        .into_iter()
-        .find(|it| volumes.contains_key(it));
+    let path = Path::new(name.trim_start_matches("./").trim_end_matches('/'));
+    let found = [
+        name.to_owned(),
+        format!("{}_{name}", owner.name()),
+        project.directory_volume(path),
+        project.file_volume(path),
+    ]
+    .into_iter()
+    .find(|it| volumes.contains_key(it));
     let all = || Vec::from_iter(volumes.keys().map(String::as_str)).join(", ");
     found.with_context(|| format!("the snapshot has no volume `{name}`. It has: {}", all()))
 }

@@ -59,6 +59,11 @@ pub fn check_all(view: &View, needed: &[Feature]) -> Result<(), Lack> {
     view.hosts.values().filter_map(|host| host.record.as_ref()).try_for_each(|agent| check(agent, needed))
 }
 
+/// The same for the one setting whose option has this name.
+pub fn check_setting(view: &View, name: &'static str) -> Result<(), Lack> {
+    check_all(view, &[Feature::of_setting(name)])
+}
+
 #[cfg(test)]
 mod tests {
     use lockstep_spec::Guest;

@@ -63,3 +63,29 @@ fn a_second_path_to_a_written_directory_is_refused() {
     with("./link:/l, ./link/new:/n").unwrap();
     with("./link:/l:ro, ./data:/d:ro").unwrap();
 }
+
+#[test]
+fn a_writable_file_has_a_volume_in_each_vm_and_ties_no_services() {
+    let volumes = |services: &[&str]| {
+        let service = |(index, keys): (usize, &&str)| format!("  s{index}: {{image: x, {keys}}}\n");
+        let services: String = services.iter().enumerate().map(service).collect();
+        let project = compose(&format!("services:\n{services}-- conf/a")).unwrap();
+        let main = project.file_volume(&project.directory.join("conf/a"));
+        let kind = |it: &Service| match &it.files[0].volume {
+            Some(name) if *name == main => "main",
+            Some(name) if *name == project.private_file_volume(it.files[0].bound.as_ref().unwrap(), &it.name) => "own",
+            Some(_) => "other",
+            None => "copy",
+        };
+        Vec::from_iter(project.services.values().map(kind)).join(" ")
+    };
+    let (writes, reads) = ("volumes: [./conf/a:/a]", "volumes: ['./conf/a:/a:ro']");
+    let [shares, shares_read_only] = [writes, reads].map(|keys| format!("{keys}, x-lockstep: {{vm: both}}"));
+    assert_eq!(volumes(&[writes, reads]), "main copy");
+    assert_eq!(volumes(&[&shares, &shares, &shares_read_only]), "main main main");
+    assert_eq!(volumes(&[writes, writes]), "own own");
+    assert_eq!(volumes(&["volumes: [./conf/a:/etc/hosts]", "volumes: [/etc/passwd:/p]"]), "copy copy");
+    // Users' data are stored under this name.
+    let shop = Project { name: "shop".into(), ..Project::default() };
+    assert_eq!(shop.file_volume("state/orders".as_ref()), "shop_file-orders-dec263a6");
+}

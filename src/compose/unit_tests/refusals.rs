@@ -144,7 +144,7 @@ fn what_is_not_carried_out_gives_one_warning() {
     for (keys, warning) in [
         ("init: true", "services.a.init: ignored: the guest's kernel reaps orphans itself"),
         ("platform: linux/amd64", "ignored: this value changes nothing"),
-        ("volumes: ['./compose.yaml:/c']", "mark it `:ro`"),
+        ("volumes: ['./compose.yaml:/etc/hosts']", "mark it `:ro`"),
         ("tmpfs: '/t:size=1m'", "`size=1m` is ignored"),
         ("dns: [127.0.0.1, 10.0.0.1]", "127.0.0.1 is ignored"),
         ("volumes: ['/dev/shm:/dev/shm']", "a VM has its own /dev/shm"),

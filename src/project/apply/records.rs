@@ -20,7 +20,10 @@ impl Applier<'_> {
     pub(super) async fn on_storage(&self, action: &OnStorage) -> anyhow::Result<()> {
         let stack = self.stack;
         match action {
-            OnStorage::Claim { .. } => self.up()?.directories.claim(stack).await,
+            OnStorage::Claim { .. } => {
+                self.up()?.directories.claim(stack).await?;
+                self.up()?.file_volumes.carry_out(stack).await
+            }
             OnStorage::Copy(copy) => self.up()?.directories.copy(stack, &copy.volume).await,
             OnStorage::LiftLimits(names) => growth::lift_limits(&stack.managed, names.clone()).await,
             OnStorage::AwaitCopies => volumes::wait_for_copies(stack.arbiter(), self.new_volumes.take()).await,

@@ -6,22 +6,33 @@ use anyhow::Context;
 use lockstep_cluster::state::writer::Written;
 use lockstep_hypervisor::net::user::publish::Ports;
 use lockstep_hypervisor::output::print;
+use lockstep_hypervisor::process::GRACE;
 use lockstep_operations::orders::Managed;
 use lockstep_operations::protect::Mode;
 use lockstep_operations::update::print_changes;
-use lockstep_plan::{OnService, OnVm};
+use lockstep_plan::{Effect, OnService, OnVm};
 
 use super::Applier;
+use crate::file_volumes::old_guests;
 
 impl Applier<'_> {
     pub(super) async fn on_vm(&self, vm: &str, action: &OnVm) -> anyhow::Result<()> {
         let (stack, managed) = (self.stack, &self.stack.managed);
+        match action {
+            OnVm::Update { .. } if self.up()?.targets.settings_of(vm)?.file_volumes().is_empty() => {}
+            OnVm::Update { effect: Effect::Reboot(_), .. } | OnVm::Remove { .. } => {
+                old_guests::save(stack, vm, None).await?;
+            }
+            OnVm::Stop { .. } => old_guests::save_for_restart(stack, vm, None).await?,
+            _ => {}
+        }
         match action {
             OnVm::SendImage => self.up()?.previews[vm].send_image(&*managed.view()?, vm).await,
             OnVm::RenewFiles { .. } => stack.renew_files(vm, &self.renewals[vm]).await,
             OnVm::ReleasePorts(ports) => managed.write(async |managed| release(managed, vm, ports).await).await,
             OnVm::Create { .. } => {
                 self.write(vm, Mode::Create).await?;
+                self.renew_moved_files(vm).await?;
                 Ok(print(&format!("{vm}: created\n"))?)
             }
             OnVm::Defer { .. } => {
@@ -31,7 +42,10 @@ impl Applier<'_> {
                 if self.up()?.targets.options.skips_start { Ok(()) } else { print_changes(vm, &old, &new).map(drop) }
             }
             OnVm::Update { sole: Some(service), .. } => self.update_alone(vm, service).await,
-            OnVm::Update { sole: None, .. } => self.update_pod(vm).await,
+            OnVm::Update { sole: None, .. } => {
+                self.update_pod(vm).await?;
+                self.renew_moved_files(vm).await
+            }
             OnVm::Keep => self.keep(vm).await,
             OnVm::Boot => stack.boot_pod(vm).await,
             OnVm::List { .. } => stack.update_listings(&Vec::from_iter(self.up()?.targets.members(vm))).await,
@@ -52,6 +66,20 @@ impl Applier<'_> {
         managed.renewed().await
     }
 
+    /// Docker's containers may have written to their mounted files since the VM's image was made. None of its services has
+    /// started yet.
+    async fn renew_moved_files(&self, vm: &str) -> anyhow::Result<()> {
+        let Some(inbound) = self.moving.and_then(|moving| moving.inbound.as_ref()) else { return Ok(()) };
+        let members = Vec::from_iter(self.up()?.targets.members(vm).map(|settings| settings.service.name.clone()));
+        if inbound.part.kept_files().any(|file| members.iter().any(|name| name == file.service))
+            && Box::pin(self.stack.renew_files_now(vm, &members)).await?
+            && self.stack.state_of(vm)?.runner().is_some()
+        {
+            self.stack.keep_down(vm, GRACE).await?;
+        }
+        Ok(())
+    }
+
     async fn keep(&self, vm: &str) -> anyhow::Result<()> {
         let stack = self.stack;
         // Hosts may have lost their copies.
@@ -67,6 +95,9 @@ impl Applier<'_> {
     }
 
     pub(super) async fn on_service(&self, vm: &str, service: &str, action: &OnService) -> anyhow::Result<()> {
+        if let OnService::Stop { .. } = action {
+            old_guests::save_for_restart(self.stack, vm, Some(service)).await?;
+        }
         match action {
             OnService::Start(_) => self.start(vm, service, None).await,
             OnService::Restart { grace, .. } => self.start(vm, service, Some(*grace)).await,
@@ -88,6 +119,7 @@ impl Applier<'_> {
     /// With a `restart`, a service that runs has so much time to end first.
     async fn start(&self, vm: &str, service: &str, restart: Option<Duration>) -> anyhow::Result<()> {
         if let Some(grace) = restart {
+            old_guests::save_for_restart(self.stack, vm, Some(service)).await?;
             self.stack.life_cycle(vm)?.interrupt(service, grace).await?;
         }
         let result = self.stack.start_service(vm, service).await;

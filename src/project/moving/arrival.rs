@@ -320,6 +320,7 @@ impl Inbound {
         let copied_ns = self.progress.borrow().copied_ns;
         let renames = Vec::from_iter(self.sources.keys().map(|volume| (Some(staged_name(volume)), volume.clone())));
         Inventory::take(stack).await?.replace(renames).await?;
+        super::files::set_aside(stack, &self.part).await?;
         let (project, inventory) = (stack.project, Inventory::take(stack).await?);
         print(&String::from_iter(self.sources.keys().map(|volume| format!("volume {volume}: copied\n"))))?;
         let directories = Directory::of_services(project, project.services.values());

@@ -18,6 +18,7 @@ use lockstep_docker::client::{Engine, Info};
 use lockstep_image::host::gather;
 use lockstep_tree::attributes::Provenance;
 use lockstep_tree::ids::IdMaps;
+use lockstep_tree::kept_file::overwrite;
 use lockstep_tree::pack::Packer;
 use lockstep_tree::unpack::unpack;
 use lockstep_tree::walk::{Disk, Layout, Usage, measure};
@@ -60,18 +61,29 @@ pub enum Task {
     /// Sends drafts, and then the tree when a byte arrives.
     PackWithDrafts,
     Unpack(Provenance),
+    /// Gives the file of this name so many bytes of new contents, after copying it aside.
+    Overwrite {
+        name: String,
+        aside: String,
+        bytes: u64,
+    },
 }
 
 impl Task {
     fn writes(&self) -> bool {
-        matches!(self, Task::Prepare | Task::Unpack(_))
+        matches!(self, Task::Prepare | Task::Unpack(_) | Task::Overwrite { .. })
     }
 
     /// Whether the task must see the owners as the host does, and not as the services do.
     fn needs_host_ids(&self) -> bool {
         match self {
             Task::Measure | Task::PackWithDrafts => false,
-            Task::Survey | Task::Prepare | Task::Room | Task::PackExactly | Task::Unpack(_) => true,
+            Task::Survey
+            | Task::Prepare
+            | Task::Room
+            | Task::PackExactly
+            | Task::Unpack(_)
+            | Task::Overwrite { .. } => true,
         }
     }
 }
@@ -106,6 +118,10 @@ pub fn serve(order: &str) -> anyhow::Result<()> {
         }
         Task::Unpack(provenance) => {
             unpack(io::stdin().lock(), &layout, &provenance)?;
+            Ok(output.write_all(DONE.as_bytes())?)
+        }
+        Task::Overwrite { name, aside, bytes } => {
+            overwrite(&layout.root.join(name), &layout.root.join(aside), io::stdin().lock(), bytes)?;
             Ok(output.write_all(DONE.as_bytes())?)
         }
     }
@@ -304,7 +320,17 @@ impl Couriers {
         provenance: Provenance,
         write: impl FnOnce(ChildStdin) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let (courier, input, output) = self.start(Task::Unpack(provenance), layout)?;
+        self.send(Task::Unpack(provenance), layout, write)
+    }
+
+    /// Carries out a task that takes what `write` sends.
+    pub(crate) fn send(
+        &self,
+        task: Task,
+        layout: &Layout<Place>,
+        write: impl FnOnce(ChildStdin) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let (courier, input, output) = self.start(task, layout)?;
         let (written, answer) = (write(input), io::read_to_string(output));
         let confirmed = written.and_then(|()| {
             ensure!(answer? == DONE, "the copy is incomplete");

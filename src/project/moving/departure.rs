@@ -7,13 +7,13 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use lockstep_compose::Project;
 use lockstep_docker::client::Engine;
-use lockstep_plan::{Move, Phase};
+use lockstep_plan::{Move, Phase, is_for_file_of};
 use lockstep_service::images::Images;
 use lockstep_service::images::handover::Handover;
 
 use super::outflow::Outflow;
 use super::session::Session;
-use super::{containers, images};
+use super::{containers, files, images};
 use crate::Stack;
 use crate::inventory::Inventory;
 use crate::origin::is_blank;
@@ -21,6 +21,11 @@ use crate::origin::is_blank;
 /// Fails if Docker runs a service of this part of a project.
 fn check_stopped(engine: &Engine, part: &Project) -> anyhow::Result<()> {
     containers::check_stopped(part, &containers::of_services(part, &engine.containers()?)?)
+}
+
+/// What the names of the copies of Docker's older data end with.
+fn aside_suffix() -> String {
+    chrono::Local::now().format(".old-%Y%m%d-%H%M%S").to_string()
 }
 
 /// A move out.
@@ -44,7 +49,8 @@ impl Outbound {
         mut images: Images,
     ) -> anyhow::Result<Self> {
         let (inventory, mut written) = (Inventory::take(stack).await?, BTreeSet::new());
-        for volume in volumes {
+        files::check_present(&part, &volumes)?;
+        for volume in volumes.into_iter().filter(|volume| !is_for_file_of(&part, volume)) {
             written.extend((!is_blank(&inventory.known, &volume).await?).then_some(volume));
         }
         let (own, ran) = (part.clone(), images::ran(&part, &*stack.view()?, images.store()).await?);
@@ -58,7 +64,10 @@ impl Outbound {
             outflow.warn_of_unmapped_owners();
         }
         let images = outflow.images.new_names().map(ToString::to_string).collect();
-        Ok(Outbound { part, images, volumes: outflow.places(), outflow: Some(outflow).into() })
+        let mut volumes = outflow.places();
+        volumes
+            .extend(files::leaving(stack, &part).await?.into_iter().map(|(name, it)| (name, it.display().to_string())));
+        Ok(Outbound { part, images, volumes, outflow: Some(outflow).into() })
     }
 
     fn take(&self) -> anyhow::Result<Outflow> {
@@ -75,8 +84,7 @@ impl Outbound {
 
     /// Copies Docker's older data aside. A complete copy is never written again: after it, those may be a mixture.
     pub async fn copy_aside(&self, stack: &Stack<'_>, session: &Session, record: &Move) -> anyhow::Result<()> {
-        let now = || chrono::Local::now().format(".old-%Y%m%d-%H%M%S").to_string();
-        let (outflow, suffix) = (self.take()?, record.aside.clone().unwrap_or_else(now));
+        let (outflow, suffix) = (self.take()?, record.aside.clone().unwrap_or_else(aside_suffix));
         stack.record_move(&Move { aside: Some(suffix.clone()), ..record.clone() }).await?;
         outflow.copy_aside(session, suffix).await?;
         self.outflow.replace(Some(outflow));
@@ -95,6 +103,7 @@ impl Outbound {
         };
         let before = boots().await?;
         self.take()?.copy(&stack.for_project(&self.part), session).await?;
+        files::copy_out(&stack.for_project(&self.part), session, &aside_suffix()).await?;
         ensure!(boots().await? == before, "something has started a service meanwhile");
         let part = self.part.clone();
         session.ask(move |engine, _| check_stopped(engine, &part)).await

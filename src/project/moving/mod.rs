@@ -18,6 +18,7 @@ mod changes;
 mod containers;
 mod courier;
 mod departure;
+mod files;
 mod images;
 mod inflow;
 mod outflow;

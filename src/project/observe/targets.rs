@@ -25,6 +25,7 @@ use lockstep_spec::program::ServiceId;
 use super::{links, stored};
 use crate::Stack;
 use crate::directories::Provision;
+use crate::file_volumes::{self, FileVolumes};
 use crate::moving::Inbound;
 use crate::notices::Notices;
 
@@ -63,6 +64,7 @@ pub(crate) struct Surveyed<'a> {
     /// By VM.
     pub previews: BTreeMap<String, Preview>,
     pub directories: Provision<'a>,
+    pub file_volumes: FileVolumes,
     pub files: Option<files::Update>,
     pub schedule: Option<schedules::Change>,
     pub notices: RefCell<Notices>,
@@ -179,6 +181,7 @@ impl<'a> Targets<'a> {
         let linked = link.iter().flat_map(|link| &link.networks).chain(inbound.iter().flat_map(|it| &it.networks));
         stack.check_externals(services.iter().copied(), &arriving, &linked.cloned().collect()).await?;
         self.check_storage(seen);
+        Box::pin(file_volumes::drop_if_unsupported(stack, &mut self.services)).await?;
         match inbound {
             Some(inbound) => stack.check_ports_beside(&self.services, &inbound.ports)?,
             None if options.skips_start => {}
@@ -193,6 +196,9 @@ impl<'a> Targets<'a> {
         if !matches!(purpose, Purpose::OneOff(..)) {
             notices.print_lack_of_restart(stack, &services)?;
         }
+        let mounted = self.vms().flat_map(Settings::file_volumes).collect();
+        let arrives = |service: &str| inbound.is_some_and(|inbound| inbound.part.services.contains_key(service));
+        let file_volumes = Box::pin(FileVolumes::observe(stack, &services, &mounted, arrives)).await?;
         let choices = inbound.map_or(&options.data_from, |inbound| &inbound.choices);
         let directories = Box::pin(Provision::survey(stack, (&services, &arriving), choices, &mut notices)).await?;
         self.choose_ports(seen)?;
@@ -215,7 +221,16 @@ impl<'a> Targets<'a> {
             },
             postponed: if let Purpose::Run { postponed, .. } = purpose { Some(postponed.clone()) } else { None },
         };
-        Ok(Surveyed { targets: self, wanted, previews, directories, files, schedule, notices: notices.into() })
+        Ok(Surveyed {
+            targets: self,
+            wanted,
+            previews,
+            directories,
+            file_volumes,
+            files,
+            schedule,
+            notices: notices.into(),
+        })
     }
 
     fn print_general_notices(&self, stack: &Stack<'_>, purpose: &Purpose, notices: &mut Notices) {
@@ -290,17 +305,21 @@ impl<'a> Targets<'a> {
         self.services.iter_mut().for_each(|settings| settings.keep_host_name(&kept));
         for settings in self.services.iter_mut().filter(|settings| !settings.is_container()) {
             let is_recreated = self.options.is_recreated(&settings.service.name);
+            settings.withhold_file_volumes(&stack.managed)?;
             Box::pin(settings.take_seeds_of_0_7(stack.project, &stack.managed)).await?;
             settings.keep_behaviour_of_0_4(stack.project, &stack.managed, is_recreated).await?;
             Box::pin(settings.drop_seeds_at_boot(&stack.managed, is_recreated)).await?;
+            Box::pin(settings.grant_file_volumes_at_boot(&stack.managed, is_recreated)).await?;
         }
         for vm in BTreeSet::from_iter(self.services.iter().filter(|it| it.is_container()).map(|it| &it.vm)) {
             let members = Vec::from_iter(self.services.iter().filter(|member| member.vm == *vm));
             let mut settings = Settings::of_pod(self.project, &members)?;
             let is_recreated = members.iter().all(|it| self.options.is_recreated(&it.service.name));
             settings.defer_memory_keys(&stack.managed, is_recreated)?;
+            settings.withhold_file_volumes(&stack.managed)?;
             Box::pin(settings.take_seeds_of_0_7(stack.project, &stack.managed)).await?;
             Box::pin(settings.drop_seeds_at_boot(&stack.managed, is_recreated)).await?;
+            Box::pin(settings.grant_file_volumes_at_boot(&stack.managed, is_recreated)).await?;
             let notice = notice_of_sharing(self.project, &settings);
             settings.notices.extend(notice);
             self.pods.push(settings);

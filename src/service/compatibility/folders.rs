@@ -32,6 +32,7 @@ const STATE: &str = "config configs configuration conf etc cache db database pos
                      appdata settings log logs ssl certs letsencrypt";
 const CERTIFICATES: &str = "letsencrypt acme certbot certs certificates ssl";
 const LOGS: &str = "log logs";
+const DATABASE_EXTENSIONS: &str = "db sqlite sqlite3";
 const MEDIA_EXTENSIONS: &str = "mkv avi m4v m4b flac epub cbz cbr torrent nzb";
 /// Those of files that people write: settings, scripts and pages.
 const SOURCE_EXTENSIONS: &str = "conf cfg cnf ini toml yml yaml template sh sql py rb php js ts html css";
@@ -239,9 +240,21 @@ impl Folder<'_> {
     }
 
     fn file(&self, around: &Surroundings) -> Option<Finding> {
-        let Folder { bind: Bind { read_only, .. }, shown, .. } = self;
+        let Folder { bind: Bind { path, target, read_only }, shown, .. } = self;
+        let volume = self.service.files.iter().find(|file| file.target == *target).and_then(|it| it.volume.as_deref());
+        if let Some(other) = self.project.kept_files().find(|it| it.path == path && Some(it.volume) != volume) {
+            let reason = format!("it will not see what `{}` writes to {shown}", other.service);
+            let advice = Advice::say("Give both the same `x-lockstep.vm`, or mark each mount that only reads `:ro`");
+            return Some(Finding::caveat(Kind::CopiedFile, reason, advice));
+        }
         if !read_only {
-            let reason = format!("what it writes to {shown} is lost when it ends");
+            let reason = match volume {
+                None => format!("what it writes to {shown} is lost when it ends"),
+                Some(_) if path.extension().is_some_and(|it| has_word(&it.to_string_lossy(), DATABASE_EXTENSIONS)) => {
+                    format!("a volume keeps {shown}, but a crash loses a database's journal beside it")
+                }
+                Some(_) => return None,
+            };
             let words = match around.network_mount(self.real.parent().unwrap_or(&self.real)) {
                 Some(_) => "If it only reads it, write",
                 None => "Mount its directory instead, or if it only reads it, write",

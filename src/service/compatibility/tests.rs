@@ -12,6 +12,7 @@ fn folder(file: &str) -> (TempDir, Source) {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("compose.yaml"), format!("name: shop\n{file}")).unwrap();
     fs::write(directory.path().join("app.conf"), "").unwrap();
+    fs::write(directory.path().join("app.db"), "").unwrap();
     fs::create_dir(directory.path().join("site")).unwrap();
     let source = Source::new(directory.path(), BTreeMap::new());
     (directory, source)
@@ -82,7 +83,9 @@ fn what_no_vm_can_offer_is_named() {
 #[test]
 fn what_differs_from_docker_is_named() {
     let rows = [
-        ("volumes: ['./app.conf:/app.conf']", "write `- \"./app.conf:/app.conf:ro\"`"),
+        ("volumes: ['./app.conf:/etc/hosts']", "write `- \"./app.conf:/etc/hosts:ro\"`"),
+        ("volumes: ['./app.db:/app.db']", "a crash loses a database's journal beside it. Mount its directory"),
+        ("volumes: ['./app.conf:/a']}, b: {image: x, volumes: ['./app.conf:/b']", "not see what `b` writes"),
         ("volumes: ['./backups:/backups']", "no backup will reach the host"),
         ("image: traefik, volumes: ['/run/docker.sock:/run/docker.sock:ro']", "only in linked networks"),
         ("network_mode: host", "an address of its own"),
@@ -200,6 +203,7 @@ fn a_service_with_only_its_own_data_is_protected() {
         "image: vaultwarden/server, volumes: ['/srv/vaultwarden:/data', '/etc/localtime:/etc/localtime:ro']",
         "image: postgres, volumes: ['/srv/music-app/db:/var/lib/postgresql/data']",
         "image: headscale/headscale, ports: ['127.0.0.1:80:80']",
+        "volumes: ['./app.conf:/app.conf']",
         "image: jc21/nginx-proxy-manager, volumes: ['./app.conf:/etc/log.conf:ro']",
     ];
     let line = "a: protected. It reserves 1.00 GiB on each of two hosts";

@@ -21,7 +21,7 @@ use lockstep_spec::program::{Container, Program, Variable};
 use lockstep_spec::root_files::{add_host_files, private_image};
 use lockstep_spec::vm::VmSettings;
 
-use super::{Settings, network_owner};
+use super::{Settings, kept_files, network_owner};
 use crate::names::{group_of, own_name};
 
 /// Where the pod's root image has what each volume starts with, and so where its kernel mounts it.
@@ -96,6 +96,8 @@ fn inherit(container: &mut Container, member: &Settings, other: &Container, read
         let place = files.mount().place();
         program.volumes.push(files.clone());
         program.host_files_in_root = true;
+        let kept = other.program.kept_files.iter().filter(|it| it.directory == place);
+        program.kept_files.extend(kept.map(|it| Share { read_only: read_only || it.read_only, ..it.clone() }));
         program.file_access.extend(other.program.file_access.iter().filter(|it| it.target == place).cloned());
         program
             .writable_files
@@ -237,6 +239,7 @@ impl<'a> Settings<'a> {
         for (container, _) in &mut containers {
             add_container(&mut program, container);
         }
+        kept_files::add_volumes(&mut program)?;
         for (container, files) in &containers {
             program.settings_of(container, files).with_context(|| format!("service `{}`", container.name))?;
             image.graft(&Path::new("/").join(&container.name), files, ROOT);

@@ -78,7 +78,7 @@ fn so_it_does_with_the_old_engine() {
 }
 
 fn moves_in_and_out(engine: Engine) {
-    let mounts = r#"["data:/data", "shared:/shared", "./folder:/folder"]"#;
+    let mounts = r#"["data:/data", "shared:/shared", "./folder:/folder", "./log:/log", "./setting:/setting"]"#;
     let shop = Shop::on(
         Computers::up(Layout::Routed, &["a"]),
         engine,
@@ -88,13 +88,18 @@ fn moves_in_and_out(engine: Engine) {
              volumes: {{data: , shared: {{external: true}}}}"
         ),
     );
-    let write =
-        |text| format!("for place in data data/nested anonymous shared folder; do echo {text} >>/$place/rows; done");
+    let write = |text| {
+        format!(
+            "for place in data data/nested anonymous shared folder; do echo {text} >>/$place/rows; done; echo {text} >>/log"
+        )
+    };
     let list = "find /data /anonymous /shared /folder | sort | xargs stat -c \"%N %F %a %u %g %Y\"; \
-                stat -c \"%h %s\" /data/rows /data/holes; cat /*/rows /data/nested/rows; test ! -e /newer; \
+                stat -c \"%h %s\" /data/rows /data/holes; cat /*/rows /data/nested/rows /log /setting; test ! -e /newer; \
                 hostname; grep -cw $(hostname) /etc/hosts";
     let attribute = |code| shop.run(&format!("python3 -c \"import os; file = 'folder/rows'; {code}\""));
-    shop.run("docker volume create shared; docker compose up -d; docker tag app:newer app:1");
+    shop.run(
+        "touch log; echo on >setting; docker volume create shared; docker compose up -d; docker tag app:newer app:1",
+    );
     shop.exec("docker", &write("docker"));
     shop.exec(
         "docker",
@@ -127,6 +132,7 @@ fn moves_in_and_out(engine: Engine) {
     assert_eq!(shop.exec("docker", "stat -c %b /data/holes"), "0\n");
     // Docker's data were not changed before they were copied aside.
     assert_eq!(shop.run("cat folder.old-*/rows /var/lib/docker/volumes/*.old-*/_data/rows"), "docker\n".repeat(5));
+    assert_eq!(shop.run("cat log.old-*; ls -d setting*"), "docker\nsetting\n");
     shop.refuses(OUT, "nothing to move");
 }
 
@@ -183,9 +189,9 @@ fn what_cannot_work_is_refused_while_the_containers_run() {
 fn a_user_without_root_moves_a_project_whose_containers_are_gone() {
     let shop = Shop::with(
         json!({ "/anonymous": {} }),
-        &format!("services: {{app: {{{IDLE}, volumes: ['./folder:/folder']}}}}"),
+        &format!("services: {{app: {{{IDLE}, volumes: ['./folder:/folder', './log:/log']}}}}"),
     );
-    shop.run("docker compose up -d");
+    shop.run("echo docker >log; chown 999 log; docker compose up -d");
     shop.exec(
         "docker",
         "for place in /anonymous /folder; do echo docker >$place/rows; chown -R 999 $place; chmod 700 $place; done",
@@ -207,7 +213,7 @@ fn a_user_without_root_moves_a_project_whose_containers_are_gone() {
     shop.refuses(&user(&format!("{IN} --data-from app:/anonymous=none")), "Docker has no volume `none`");
     let said = shop.run(&user(&format!("{IN} --data-from app:/anonymous={volume}")));
     assert!(said.contains("the image that is app:1 there now"), "{said}");
-    shop.exec(&user("lockstep"), "echo lockstep | tee -a /anonymous/rows >>/folder/rows");
+    shop.exec(&user("lockstep"), "echo lockstep | tee -a /anonymous/rows /log >>/folder/rows");
 
     // The engine has lost the image meanwhile.
     shop.run(&user("docker rmi app:1 app:newer"));
@@ -215,6 +221,7 @@ fn a_user_without_root_moves_a_project_whose_containers_are_gone() {
     shop.run(&user("docker compose up -d"));
     let found = shop.exec(&user("docker"), "cat /anonymous/rows /folder/rows; stat -c \"%u %a\" /anonymous /folder");
     assert_eq!(found, "docker\nlockstep\n".repeat(2) + &"999 700\n".repeat(2));
+    assert_eq!(shop.run("cat log; stat -c %u log log.old-*"), "docker\nlockstep\n999\n999\n");
     assert_eq!(shop.run(&user("docker images --format '{{.Repository}}'")), "app\n");
 }
 

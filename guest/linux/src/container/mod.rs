@@ -6,6 +6,7 @@
 //! | `user=`, `env=`, `workdir=` | those of its programs |
 //! | `volume=`, `share=SLOT:ACCESS:PART:DIR` | the machine's volumes; a directory in one of them that one of several containers has |
 //! | `readonly=`, `writable=` | files and directories that came from the host |
+//! | `keep=SLOT:ACCESS:SOURCE:PATH` | such a file, at `SOURCE` in the image, whose changes a volume keeps |
 //! | `access=USER:GROUP:MODE:PATH` | other attributes for those. A number may be missing |
 //! | `bind=` | the places at which a volume or a tmpfs shows such a file |
 //! | `tmpfs=`, `shm=BYTES` | directories in memory; the size of `/dev/shm` |
@@ -20,6 +21,7 @@
 //! | `oom_score_adj=` | that of its processes |
 //! | `stop=` | the number of its stop signal |
 
+mod kept_file;
 pub mod settings;
 mod tree;
 
@@ -89,6 +91,7 @@ impl Container {
             false => mounts.share_volumes(settings)?,
         }
         mounts.mount_before(None)?;
+        mounts.mount_kept_files()?;
         // It gets the host name of the distribution, because `/etc/hosts` has it.
         if let Some([name, ..]) = accounts::table(root, b"/etc/hostname")?.first().map(Vec::as_slice) {
             names::HOST.set(name.trim_ascii());

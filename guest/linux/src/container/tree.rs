@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 use lockstep_runtime::report;
 use lockstep_runtime::single::Single;
 
+use super::kept_file;
 use super::settings::{Settings, fields, parse};
 use crate::errno::{self, Answer, EINVAL, ENODEV, ENOENT, ENOTDIR};
 use crate::fs::image::Image;
@@ -126,6 +127,8 @@ pub(super) struct Mounts<'a> {
     root: &'a Rc<Dentry>,
     /// What is still to be mounted, the first path last.
     waiting: Vec<(Vec<u8>, Mounted)>,
+    /// Each value of `keep=`, with the image's copy of its file.
+    kept: Vec<(Vec<u8>, Rc<Dentry>)>,
     /// Those that become read-only when all is in its place.
     read_only: Vec<Rc<Dentry>>,
 }
@@ -152,7 +155,12 @@ impl<'a> Mounts<'a> {
         }
         waiting.extend(settings.all("tmpfs").zip(numbers.map(Mounted::Tmpfs)));
         waiting.sort_by(|(one, _), (other, _)| other.cmp(one));
-        Ok(Mounts { root, waiting, read_only: Vec::from_iter(settings.first("read_only").map(|_| root.clone())) })
+        let kept = settings.all("keep").map(|setting| {
+            let [_, _, source, _] = fields(&setting);
+            paths::find(root, source, true).map(|given| (setting.clone(), given))
+        });
+        let read_only = Vec::from_iter(settings.first("read_only").map(|_| root.clone()));
+        Ok(Mounts { root, waiting, kept: kept.collect::<Answer<_>>()?, read_only })
     }
 
     /// Mounts the file systems on the machine's disk. `volumes`, in their order on the disk: sectors, a colon, a
@@ -222,6 +230,29 @@ impl<'a> Mounts<'a> {
         while let Some((path, what)) = self.waiting.pop_if(|(path, _)| end.is_none_or(|end| path.as_slice() < end)) {
             self.mount(&path, what)
                 .inspect_err(|error| report!("linux: cannot mount {}: {}", user::text(&path), errno::name(*error)))?;
+        }
+        Ok(())
+    }
+
+    /// Mounts the files that volumes keep. They come last, because they may be inside any other mount.
+    pub fn mount_kept_files(&mut self) -> Answer<()> {
+        for (setting, given) in core::mem::take(&mut self.kept) {
+            let [slot, access, _, path] = fields(&setting);
+            let mut mount = || {
+                let volume = parse(slot).and_then(|slot: usize| VOLUMES.borrow_mut().get(slot).cloned());
+                let (volume, place) = (volume.ok_or(ENODEV)?, make(self.root, path, mode::REGULAR)?);
+                if place.is_directory() {
+                    return Err(ENOTDIR);
+                }
+                let mounted = place.bind(&kept_file::provide(&volume, &given, path)?);
+                if access == b"ro" {
+                    self.read_only.push(mounted);
+                    return Ok(());
+                }
+                kept_file::hand_over_journals(&volume, self.root, path)
+            };
+            mount()
+                .inspect_err(|error| report!("linux: cannot mount {}: {}", user::text(path), errno::name(*error)))?;
         }
         Ok(())
     }

@@ -12,7 +12,9 @@ use lockstep_abi::exec::tree::{
 };
 
 use super::launch::Failure;
-use crate::errno::{Answer, E2BIG, EINVAL, EISDIR, ELOOP, ENOENT, ENOSPC, ENOTDIR, EOPNOTSUPP, EPIPE, EXDEV, Errno};
+use crate::errno::{
+    Answer, E2BIG, EINVAL, EISDIR, ELOOP, ENOENT, ENOSPC, ENOTDIR, EOPNOTSUPP, EPIPE, EROFS, EXDEV, Errno,
+};
 use crate::fs::files::Open;
 use crate::fs::{Change, Condition, Dentry, Extended, FileId, New, RenameMode, TYPE, mode, notify, system};
 use crate::memory::user;
@@ -273,11 +275,24 @@ impl Receiver<'_> {
             (Ok(known), true) if known.is_directory() => (known, (!head.is_implied).then_some(*head)),
             (Ok(_), true) => return Err(ENOTDIR),
             (Ok(known), false) if known.is_directory() => return Err(EISDIR),
+            (Ok(known), false) if !known.shares_mount(directory) && head.mode & TYPE == mode::REGULAR => {
+                return self.overwrite(&known).map(|()| None);
+            }
             (Err(ENOENT), true) => (names::create(directory, name, private(*head, b""))?, Some(*head)),
             (Ok(_) | Err(ENOENT), false) => return self.replace(directory, entry).map(|()| None),
             (Err(error), _) => return Err(error),
         };
         self.set_extended(&made, directory, entry).map(|()| Some((made, head)))
+    }
+
+    /// A mounted file cannot be replaced, so it only gets the contents.
+    fn overwrite(&mut self, file: &Rc<Dentry>) -> Answer<()> {
+        if file.is_read_only() {
+            return Err(EROFS);
+        }
+        paths::contents::truncate(file, 0)?;
+        fill(file, self.from, &mut self.buffer)?;
+        file.node.sync(false)
     }
 
     /// Programs see the old file or the whole new one, and one that runs from the old file goes on.

@@ -116,6 +116,9 @@ pub(in crate::cli) struct ProgramArgs {
     /// A file of --volume whose copy that service may change.
     #[arg(long, hide = true)]
     writable_file: Vec<String>,
+    /// A file of --volume whose changes a volume keeps: VOLUME:PATH:rw, or ro.
+    #[arg(long, hide = true)]
+    kept_file: Vec<lockstep_spec::mounts::Share>,
     /// Its standard input is /dev/null.
     #[arg(long, hide = true)]
     no_stdin: bool,
@@ -192,6 +195,7 @@ impl ProgramArgs {
             ulimit,
             sysctl,
             writable_file,
+            kept_file,
             no_stdin,
             extra_host,
             search_domain,
@@ -228,6 +232,7 @@ impl ProgramArgs {
         program.ulimits = ulimit;
         program.sysctls = sysctl;
         program.writable_files = writable_file;
+        program.kept_files = kept_file;
         program.has_no_input = no_stdin;
         program.extra_hosts = extra_host;
         program.search_domains = search_domain;
