@@ -18,6 +18,9 @@ use crate::{Move, Recorded, Saved};
 
 pub const ENGINE: &str = "here";
 
+/// A service, and how many of its writes a volume has.
+pub type Writes = (String, u64);
+
 #[derive(Clone, Debug, Default)]
 pub struct DockerContainer {
     pub image: String,
@@ -41,10 +44,10 @@ pub struct World {
     pub recorded: Recorded,
     pub containers: BTreeMap<String, DockerContainer>,
     /// How many writes of a service each copy of its volume has: lockstep's by their numbers, Docker's by their names.
-    pub in_store: BTreeMap<u64, (String, u64)>,
+    pub in_store: BTreeMap<u64, Writes>,
     pub in_docker: BTreeMap<String, u64>,
     /// The snapshot before the last update, with the writes in each of its volumes.
-    pub snapshot: Option<(Saved, BTreeMap<String, (String, u64)>)>,
+    pub snapshot: Option<(Saved, BTreeMap<String, Writes>)>,
     /// How many writes each service has acknowledged.
     pub acknowledged: BTreeMap<String, u64>,
 }
