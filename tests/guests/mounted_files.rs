@@ -102,11 +102,11 @@ fn services_share_a_file_only_in_one_vm_and_never_start_on_a_stale_copy() {
     user.write("second/site/db", "seed\n");
     let stale = File::open(user.home.path().join("second/site/db")).unwrap();
     stale.set_modified(SystemTime::now() - Duration::from_secs(3600)).unwrap();
-    user.is_refused("compose -f second/compose.yaml up -d", "./site/db is older here");
+    user.is_refused("compose -f second/compose.yaml up -d --replace-files", "./site/db is older here");
     says(user, "app", "echo newer >>/db; sync");
     user.gets("compose down");
     user.is_refused("compose -p renamed up -d", "with the earlier files of `shop`");
-    assert!(user.gets("compose -f second/compose.yaml up -d").1.contains("so it keeps that"));
+    assert!(user.gets("compose -f second/compose.yaml up -d --replace-files").1.contains("so it keeps that"));
     assert_eq!(says(user, "app", "cat /db"), "seed row newer");
 }
 
