@@ -113,7 +113,7 @@ fn a_project_survives_a_dead_host_a_bad_update_and_the_loss_of_all_hosts() {
     assert_eq!(ask(&site, "select pg_postmaster_start_time()"), started);
 
     site.runs("lockstep cluster status", &["The cluster survives the loss of any one host."]);
-    follow(&mut site, &mut updates, "compose up");
+    follow(&mut site, &mut updates, "compose up -d");
     eventually("the update drops the table", || {
         ask(&site, "select to_regclass($$orders$$)").trim().is_empty().then_some(())
     });

@@ -109,6 +109,11 @@ fn moves_in_and_out(engine: Engine) {
     attribute("os.setxattr(file, 'user.tag', b'kept')");
     let before = shop.exec("docker", list);
 
+    let plan = shop.run(&format!("{IN} --dry-run"));
+    assert!(plan.contains("copy volume shop_data\n") && plan.contains("stop container app\n"), "{plan}");
+    assert_eq!(shop.container(), "true always");
+    assert!(!shop.run("lockstep volume list").contains("shop_"));
+
     let said = shop.run(IN);
     assert!(said.contains("outside of its volumes, which stay in Docker: /etc/key") && said.contains(OUT), "{said}");
     assert_eq!(shop.container(), "false no");
@@ -121,6 +126,8 @@ fn moves_in_and_out(engine: Engine) {
     assert!(again.matches("nothing changes").count() == 2 && !again.contains("warning"), "{again}");
     // The stopped container still has a volume of its own at /data/nested.
     shop.run("lockstep compose down; lockstep compose up -d");
+    let plan = shop.run(&format!("{OUT} --dry-run"));
+    assert!(plan.contains("to Docker's volume `shop_data`") && plan.contains("remove VM shop-app\n"), "{plan}");
     assert_eq!(shop.exec("lockstep", list), after);
 
     shop.run(OUT);
