@@ -10,7 +10,7 @@ const PROJECT: &str = r#"
 name: shop
 x-service: &service {image: "busybox:1", command: sleep 1d, mem_limit: 272m, stop_grace_period: 0s}
 services:
-  plain: {<<: *service, volumes: ["one:/srv/data", "sized:/sized", "./setting:/setting:ro"]}
+  plain: {<<: *service, volumes: ["one:/srv/data", "sized:/sized", "./setting:/setting:ro", "./kept:/kept"]}
   pod: {<<: *service, volumes: ["two:/srv/data", "two:/again"]}
 volumes:
   one: {x-lockstep: {from: ./seed}}
@@ -28,10 +28,14 @@ fn services_keep_their_images_and_their_volumes_grow_without_a_boot() {
     let join = computers.start("a", "lockstep cluster init").line_with("lockstep cluster join");
     ["b", "c"].iter().for_each(|host| drop(computers.run(host, &join)));
     let compose = |words: &str| computers.run("a", &format!("cd /srv; lockstep compose {words} 2>/mnt/said"));
-    computers
-        .run("a", &format!("cd /srv; mkdir seed; echo first | tee setting >seed/file; echo '{PROJECT}' >compose.yaml"));
+    computers.run(
+        "a",
+        &format!("cd /srv; mkdir seed; echo first | tee setting kept >seed/file; echo '{PROJECT}' >compose.yaml"),
+    );
     compose("up -d");
-    compose("exec plain sh -c 'touch /tmp/boot; fallocate -l 9G /sized/a; fallocate -l 9G /srv/data/a'");
+    compose(
+        "exec plain sh -c 'touch /tmp/boot; echo old >>/kept; fallocate -l 9G /sized/a; fallocate -l 9G /srv/data/a'",
+    );
 
     let is_whole = || computers.start("a", "lockstep cluster status --check").ends().ok();
     for host in ["a", "b", "c"] {
@@ -51,10 +55,12 @@ fn services_keep_their_images_and_their_volumes_grow_without_a_boot() {
         computers.run("a", &format!("cd /srv; {change}"));
         assert_eq!(compose("up -d").matches("nothing changes").count(), 2, "{change}");
     }
+    // The cluster has got the files, and another host needs neither them nor the registry.
+    assert_eq!(computers.run("b", "lockstep compose -p shop up -d").matches("nothing changes").count(), 2);
     compose("exec plain test -e /tmp/boot");
     computers.run("a", "echo second >/srv/setting");
     compose("up -d --force-recreate pod");
     compose("up -d");
-    assert_eq!(compose("exec plain cat /setting /srv/data/file"), "second\nfirst\n");
+    assert_eq!(compose("exec plain cat /setting /srv/data/file /kept"), "second\nfirst\nfirst\nold\n");
     assert_eq!(compose("exec pod cat /again/file"), "first\n");
 }
