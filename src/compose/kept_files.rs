@@ -9,32 +9,10 @@ use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::field::Field;
+use crate::mounts::is_of_system;
 use crate::{FileSource, Project, Service, directories, mounts};
 
 const PREFIX: &str = "file-";
-
-/// A guest's kernel writes these itself, or programs only read them.
-const SYSTEM_FILES: [&str; 5] = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf", "/etc/localtime", "/etc/timezone"];
-/// These belong to the host's system, which no service is meant to change.
-const SYSTEM_SOURCES: [&str; 12] = [
-    "/etc/passwd",
-    "/etc/group",
-    "/etc/machine-id",
-    "/etc/os-release",
-    "/etc/ssl/certs",
-    "/bin",
-    "/lib",
-    "/usr/bin",
-    "/usr/lib",
-    "/usr/libexec",
-    "/usr/local/bin",
-    "/usr/share",
-];
-
-/// Whether a mount of the file at `path` is only a copy, even without `:ro`.
-pub(crate) fn is_of_system(path: &Path, target: &str) -> bool {
-    SYSTEM_FILES.contains(&target) || SYSTEM_FILES.iter().chain(&SYSTEM_SOURCES).any(|it| path.starts_with(it))
-}
 
 /// A file of the host in a service, and the volume that keeps it.
 #[derive(Clone, Copy, Debug)]

@@ -10,7 +10,30 @@ use crate::field::Field;
 use crate::keys::{SERIAL_ADVICE, is_serial};
 use crate::model::Declared;
 use crate::resources::{Bind, Found, Resources};
-use crate::{FileMount, FileSource, Service, VolumeMount, kept_files};
+use crate::{FileMount, FileSource, Service, VolumeMount};
+
+/// A guest's kernel writes these itself, or programs only read them.
+const SYSTEM_FILES: [&str; 5] = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf", "/etc/localtime", "/etc/timezone"];
+/// These belong to the host's system, which no service is meant to change.
+const SYSTEM_SOURCES: [&str; 12] = [
+    "/etc/passwd",
+    "/etc/group",
+    "/etc/machine-id",
+    "/etc/os-release",
+    "/etc/ssl/certs",
+    "/bin",
+    "/lib",
+    "/usr/bin",
+    "/usr/lib",
+    "/usr/libexec",
+    "/usr/local/bin",
+    "/usr/share",
+];
+
+/// Whether a mount of the file at `path` is only a copy, even without `:ro`.
+pub(crate) fn is_of_system(path: &Path, target: &str) -> bool {
+    SYSTEM_FILES.contains(&target) || SYSTEM_FILES.iter().chain(&SYSTEM_SOURCES).any(|it| path.starts_with(it))
+}
 
 /// An entry of `volumes`.
 pub(crate) struct Entry<'a> {
@@ -210,7 +233,7 @@ fn bind<'a>(field: Field<'a>, service: &str, written: &str, target: String, read
         (Found::Directory, false) if ["/run", "/var/run"].iter().any(|run| path == Path::new(run)) => {
             return field.invalid(format!("{written} has the host's sockets, which a VM cannot reach; connect by TCP"));
         }
-        (Found::File, false) if kept_files::is_of_system(&path, &target) => field.notice(format!(
+        (Found::File, false) if is_of_system(&path, &target) => field.notice(format!(
             "{target} is a file of the system, so what the service writes there is lost when it ends; mark it `:ro`"
         )),
         (Found::File | Found::Directory | Found::Nothing, _) => {}

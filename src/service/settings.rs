@@ -47,6 +47,9 @@ use super::image_volumes;
 use super::images::Images;
 use crate::names::{container_name, group_of, vm_name};
 
+/// Where the pod's root image has what each volume starts with, and so where its kernel mounts it.
+const VOLUMES: &str = "/.lockstep/volumes";
+
 /// The ports for those that a service publishes without a number. They are below those of outgoing connections.
 const FREE_PORTS: Range<u16> = 30_000..32_768;
 

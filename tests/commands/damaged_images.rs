@@ -121,7 +121,9 @@ fn a_lone_machine_refuses_a_damaged_image_or_makes_it_again() {
     let project = "services: {app: {image: app:1, mem_limit: 272m, volumes: [/etc/hosts:/h:ro]}}";
     computers.run("a", &format!("cd /srv; echo '{project}' >compose.yaml; lockstep compose up -d"));
     let compose = |command: &str| format!("cd /srv; lockstep compose {command}");
-    let agents = format!("$(find /root /var/lib/lockstep -path {CACHE} -prune -o -path '*/images/*.img' -print)");
+    // The agent's other images have the project's files.
+    let all = format!("find /root /var/lib/lockstep -path {CACHE} -prune -o -path '*/images/*.img' -print");
+    let agents = format!("$({all} | xargs grep -l 'the right text')");
     computers.run("a", &format!("{}; {}", overwrite(&agents), compose("restart")));
     reads_text(&compose("exec app cat /text"));
     computers.run("a", &format!("for file in {CACHE}/*.img; do {}; done", overwrite("$file")));

@@ -85,7 +85,7 @@ fn what_differs_from_docker_is_named() {
     let rows = [
         ("volumes: ['./app.conf:/etc/hosts']", "write `- \"./app.conf:/etc/hosts:ro\"`"),
         ("volumes: ['./app.db:/app.db']", "a crash loses a database's journal beside it. Mount its directory"),
-        ("volumes: ['./app.conf:/a']}, b: {image: x, volumes: ['./app.conf:/b']", "not see what `b` writes"),
+        ("image: x, volumes: ['./app.conf:/a']}, b: {image: x, volumes: ['./app.conf:/b']", "not see what `b` writes"),
         ("volumes: ['./backups:/backups']", "no backup will reach the host"),
         ("image: traefik, volumes: ['/run/docker.sock:/run/docker.sock:ro']", "only in linked networks"),
         ("network_mode: host", "an address of its own"),

@@ -6,8 +6,7 @@ use lockstep_compose::FileMount;
 use lockstep_spec::mounts::{Mount, Share, WrittenMount};
 use lockstep_spec::program::Program;
 
-use super::Settings;
-use super::pod::VOLUMES;
+use super::{Settings, VOLUMES};
 
 /// The value of [`Program::kept_files`] for a file that has a volume.
 pub(super) fn share_of(file: &FileMount) -> Option<Share> {

@@ -21,11 +21,8 @@ use lockstep_spec::program::{Container, Program, Variable};
 use lockstep_spec::root_files::{add_host_files, private_image};
 use lockstep_spec::vm::VmSettings;
 
-use super::{Settings, kept_files, network_owner};
+use super::{Settings, VOLUMES, kept_files, network_owner};
 use crate::names::{group_of, own_name};
-
-/// Where the pod's root image has what each volume starts with, and so where its kernel mounts it.
-pub(super) const VOLUMES: &str = "/.lockstep/volumes";
 
 /// The volumes of a service in a pod: those for its image, and then its own.
 pub(super) fn shares(project: &Project, service: &Service, of_image: &[NamedVolume]) -> anyhow::Result<Vec<Share>> {

@@ -14,7 +14,7 @@ use lockstep_spec::program::Program;
 use lockstep_spec::root_files::add_host_files;
 
 use crate::settings::Settings;
-use crate::settings::pod::VOLUMES;
+use crate::settings::VOLUMES;
 
 /// The mounts of a program that fill its volumes.
 fn seeds_of(program: &Program) -> anyhow::Result<Vec<WrittenMount>> {
