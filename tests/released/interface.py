@@ -177,7 +177,8 @@ class Survey:
     def request(self, daemon: str, method: str, path: str) -> str | None:
         """The answer of a daemon's page; None if it has no such route."""
         address = f"http://127.0.0.1:{PAGES[daemon]}"
-        request = urllib.request.Request(address + path.format(vm="pair"), method=method, headers={"Origin": address})
+        url = address + path.format(vm="pair", service="app")
+        request = urllib.request.Request(url, method=method, headers={"Origin": address})
         try:
             with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=PATIENCE_S) as got:
                 self.items.add(f"route {method} {path}")
