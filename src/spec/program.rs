@@ -74,6 +74,11 @@ pub struct Program {
     pub host_aliases: Vec<String>,
     /// The paths at which it has the read-only Docker API.
     pub docker_sockets: Vec<String>,
+    /// The identity of a service's container, whose files last as long as it stays the same. With it, the guest's kernel
+    /// restarts and replaces the container without a boot.
+    pub instance: Option<String>,
+    /// A digest of the host's files that such a container has, without their times.
+    pub files_digest: Option<String>,
     /// If there are any, it is a pod, and they run in its place.
     pub containers: Vec<Container>,
     /// The names of those that start when it boots.
@@ -144,6 +149,8 @@ impl Table for Program {
             opens_all_ports,
             host_aliases,
             docker_sockets,
+            instance,
+            files_digest,
             containers,
             started,
         } = self;
@@ -187,6 +194,8 @@ impl Table for Program {
             Setting::dependent("all-ports", opens_all_ports),
             Setting::shown_dependent("host-gateway", host_aliases),
             Setting::shown_dependent("docker-socket", docker_sockets),
+            Setting::dependent("instance", instance),
+            Setting::dependent("files-digest", files_digest),
         ]
     }
 }

@@ -76,6 +76,27 @@ pub mod root_image {
     pub const MEMORY_TYPE: u32 = 0xf000_0001;
 }
 
+/// Further root images, which a host attaches to a running machine. Like the first, they are read-only and no RAM. Each
+/// has a slot of four registers at [`pv::IMAGES`], and stays until the guest [detaches](pv::DETACH) it.
+pub mod attached_image {
+    /// The guest-physical addresses that they can have.
+    pub const WINDOW: core::ops::Range<u64> = 256 << 30..512 << 30;
+    /// Each begins at a multiple of this.
+    pub const ALIGNMENT: u64 = 1 << 30;
+    /// Number of slots.
+    pub const SLOTS: u64 = 64;
+    /// Distance between two slots in bytes.
+    pub const STRIDE: u64 = 32;
+    /// Offset of the image's guest-physical address (u64) in its slot.
+    pub const START: u64 = 0;
+    /// Offset of its size in bytes (u64).
+    pub const BYTES: u64 = 8;
+    /// Offset of the low half of its digest (u64). The high half follows.
+    pub const DIGEST: u64 = 16;
+    /// What the registers of an empty slot have. Older machines answer the same.
+    pub const EMPTY: u64 = u64::MAX;
+}
+
 /// Input clock of the i8254, in Hz.
 pub const PIT_HZ: u64 = 1_193_182;
 
@@ -156,6 +177,10 @@ pub mod pv {
     pub const DISCARD: u64 = 0x100;
     /// The most pages of one write to [`DISCARD`].
     pub const DISCARD_MOST_PAGES: u64 = 4096;
+    /// write u64: the number of a slot whose [attached image](super::attached_image) the guest no longer maps.
+    pub const DETACH: u64 = 0x108;
+    /// read u64: the first register of the slots of [attached images](super::attached_image).
+    pub const IMAGES: u64 = 0x200;
 
     /// The value of [`IDENTITY`]: `"lockstep"` in ASCII, little endian.
     pub const MAGIC: u64 = u64::from_le_bytes(*b"lockstep");
