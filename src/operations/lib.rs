@@ -13,6 +13,7 @@
 //! | [`services`] | records which of them start at a boot |
 //! | [`interrupted`] | starts the others again after a boot |
 //! | [`update`] | boots it again with a new image or setting |
+//! | [`attach`] | gives its running guest another root image |
 //! | [`lifecycle`] | the steps that start and remove it |
 //! | [`requests`] | starts and stops VMs and services for the web page |
 //! | [`guest_files`] | reads a file of its guest |
@@ -26,6 +27,7 @@
 #[macro_use(note)]
 extern crate lockstep_hypervisor;
 
+pub mod attach;
 pub mod console_output;
 pub mod guest_files;
 pub mod interrupted;

@@ -369,6 +369,8 @@ fn filter(kind: ThreadKind) -> BpfProgram {
         rules.insert(number(Sysno::setsockopt), vec![is_not(1, libc::SOL_IP), is_not(2, libc::IP_HDRINCL)]);
     }
     if kind == ThreadKind::Vcpu {
+        // The back end `process` passes the files of attached images to the guest's processes.
+        rules.extend([Sysno::sendmsg, Sysno::recvmsg].map(|call| (number(call), Vec::new())));
         let of_kvm = when(1, SeccompCmpOp::MaskedEq(0xff00), KVM_IOCTLS);
         // A guest's driver chooses the offloads of its network card, which the TAP device has to know. Messages ask
         // whether they go to a terminal (glibc does it with TCGETS2 from 2.42 on).

@@ -45,11 +45,13 @@ declare! {
         REBOOT_ALONE = "reboot-alone", "a reboot without a standby";
         SCHEDULES = "schedules", "scheduled snapshots";
         CLUSTER_SHUTDOWN = "cluster-shutdown", "the end of VMs before the majority powers off";
+        FETCHES_ATTACHED = "attached-images", "images that are attached to a running guest";
     }
     OF_REPLICAS {
         NEW_CHECKPOINTS = "new-checkpoints", "checkpoints on demand";
         EARLY_WRITES = "early-writes", "early writes";
         LOG_RELAY = "log-relay", "relaying a machine log";
+        ATTACHED_IMAGES = "attached-images", "images that are attached to a running guest";
     }
     OF_NODES {
         SNAPSHOT_INCREMENTS = "snapshot-increments", "increments of snapshots";
@@ -57,6 +59,7 @@ declare! {
         PORTABLE_GUESTS = "portable-guests", "guests that run on any processor";
         START_FROM_ONE_COPY = "start-from-one-copy", "the start of a volume from one copy";
         TRIALS = "trials", "trials of its speed";
+        REPLAYS_ATTACHED = "attached-images", "images that are attached to a running guest";
     }
 }
 

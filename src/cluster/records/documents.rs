@@ -49,6 +49,9 @@ pub struct Replica {
     /// The root image that it was started with.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image: Option<RootId>,
+    /// The [features](lockstep_transport::features) of its program. Empty in records of release 0.8.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub features: String,
 }
 
 impl Replica {

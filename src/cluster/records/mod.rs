@@ -11,6 +11,7 @@
 //! ROOT/stop-timeouts           the time that each VM gets when its host shuts down (the same)
 //! ROOT/directories             whose directory each of Compose's volumes keeps (the same)
 //! ROOT/listings                what the Docker API shows of Compose's services (the same)
+//! ROOT/attached-images         the images that guests have got since their boot (the same)
 //! ROOT/links                   the networks that each host links to Docker's (the same)
 //! ROOT/link-reports            what each of those hosts has observed, with its containers (the same)
 //! ROOT/in-docker               the services that each project has left to Docker (the same)
@@ -44,6 +45,7 @@
 //! | [`placement`] | the hosts of a VM's replicas |
 //! | [`history`] | the events of a VM |
 //! | `table` | reads and changes a record with one row for each VM or volume |
+//! | [`attached_images`] | the images that guests have got since their boot |
 //! | `host_names` | the host names that services have brought from Docker |
 //! | `listings` | the labels, networks and ports of Compose's services |
 //! | `notifications` | the settings of `cluster notify` |
@@ -51,6 +53,7 @@
 //! | [`publication`] | keeps a record in the ensemble while its process runs |
 //! | [`replica_entry`] | does so for a primary or a standby |
 
+pub mod attached_images;
 mod documents;
 pub mod history;
 pub mod host_names;

@@ -11,6 +11,7 @@ use crate::status::Role;
 use bincode::{Decode, Encode};
 use lockstep_machine::log::frame::{self, Frame, FrameError, FrameKind, HEADER_BYTES, Header};
 use lockstep_machine::machine::interface::Stream;
+use lockstep_machine::machine::snapshot::RootImageId;
 use std::io;
 use std::ops::Range;
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -124,6 +125,10 @@ pub enum Command {
     Save,
     /// Make this connection a tunnel for the guest's packets. The answer's text is the VM's name.
     Tunnel,
+    /// Open a root image that is about to be attached. A backup does that too.
+    OpenImage(RootImageId),
+    /// Attach a root image to the guest. The answer comes when it would survive a failover.
+    AttachImage(RootImageId),
 }
 
 /// The answer to a [`Command`].

@@ -63,7 +63,7 @@ impl Server {
     pub fn open(path: &Path, choice: Choice, watch: &Arc<Watch>) -> anyhow::Result<Self> {
         // The vCPU's thread may not open the files of other users.
         let reader = open(path, None)?;
-        reader.boot().root.map(root_image::find).transpose()?;
+        reader.boot().root.map(root_image::find).transpose()?.into_iter().for_each(root_image::keep);
         let ((ready, is_ready), (connection, connections)) = (channel(), channel::<(File, bool)>());
         let runs = Arc::new(Mutex::new(false));
         let (own_watch, own_runs) = (watch.clone(), runs.clone());

@@ -313,7 +313,7 @@ impl<L: Log> Recorder<L> {
                 match control {
                     Control::Pause => self.events.set_paused(true),
                     Control::Resume => self.events.set_paused(false),
-                    Control::Reset | Control::Switch | Control::PowerButton => {}
+                    Control::Reset | Control::Switch | Control::PowerButton | Control::Attach(_) => {}
                 }
                 return Ok(Some(Event::Control(control)));
             }

@@ -314,7 +314,7 @@ impl<S: Source> Inputs for Replayer<S> {
                 match control {
                     Control::Pause => self.tally.paused = true,
                     Control::Resume => self.tally.paused = false,
-                    Control::Reset | Control::Switch | Control::PowerButton => {}
+                    Control::Reset | Control::Switch | Control::PowerButton | Control::Attach(_) => {}
                 }
                 Event::Control(*control)
             }

@@ -41,7 +41,7 @@ use super::incoming::Incoming;
 use super::machine_log::{HostLog, News};
 use super::outgoing::Batch;
 use super::state::{HostState, NextRole, refuse};
-use super::{HostError, log_copy};
+use super::{HostError, images, log_copy};
 use crate::disk::DiskError;
 use crate::migration::target::{Checkpoint, Incomplete, RestoreError, Target};
 use crate::net::port::Port;
@@ -339,10 +339,18 @@ impl RoleDriver for Driver<'_> {
                 self.role.primary.clone_from(&primary);
                 let wait = std::mem::take(&mut self.role.connects_in);
                 let flushing = self.role.flushing.take();
+                let (lacked, control) = (std::mem::take(&mut self.host.lacked_images), self.host.control.clone());
                 self.role.connecting = Some(Box::pin(async move {
                     if let Some(flushing) = flushing {
                         // Wait, because the next copy goes to the same image.
                         let _ = flushing.await;
+                    }
+                    if !lacked.is_empty() {
+                        let mut opened = Vec::new();
+                        for id in lacked {
+                            opened.push(images::open(id).await.map_err(std::io::Error::other)?);
+                        }
+                        control.keep_open(opened);
                     }
                     tokio::time::sleep(wait).await;
                     lockstep_transport::connect(primary, Service::Channel, CONNECT_TIMEOUT).await
@@ -371,7 +379,10 @@ impl RoleDriver for Driver<'_> {
                 }
                 let disk = self.host.backends.disk.clone().filter(|disk| disk.takes_a_copy());
                 let blank = AnyBlank::new(&boot, self.host.tracking()).map_err(RestoreError::Machine)?;
-                self.role.target = Some(Target::new(blank, &boot, disk)?);
+                let mut target = Target::new(blank, &boot, disk)?;
+                let primary = self.host.connection.as_ref().and_then(|connection| connection.peer_terms.as_ref());
+                target.keep_open(primary.iter().flat_map(|terms| &terms.images).map(|&id| id.into()));
+                self.role.target = Some(target);
             }
             Action::Apply(chunk) => {
                 let Some(target) = &mut self.role.target else {

@@ -12,6 +12,7 @@ use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Buf, BytesMut};
 use lockstep_machine::log::frame::{self, Frame, FrameError, FrameKind};
+use lockstep_machine::machine::snapshot::RootImageId;
 use lockstep_replication::message::{Envelope, Head, Kind, MessageError};
 use lockstep_transport::Stream;
 use lockstep_transport::accept::Acceptor;
@@ -48,6 +49,9 @@ pub enum ChannelError {
     /// A frame that is not a valid message.
     #[error("the peer sent a frame that is not a valid message")]
     Message(#[from] MessageError),
+    /// The primary's guest has these images attached, and this host has not opened all of them.
+    #[error("this host must first open the guest's attached images")]
+    LacksImages(Vec<RootImageId>),
 }
 
 /// One connection.

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use lockstep_machine::any::AnyMachine;
 use lockstep_machine::log::summary::Total;
+use lockstep_machine::machine::root_image::RootImage;
 use lockstep_machine::machine::safepoint::Safepoints;
 use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_machine::stock;
@@ -18,6 +19,7 @@ use tokio::sync::{Notify, broadcast, mpsc, oneshot, watch};
 
 use super::events::{Event, What};
 use super::exit_report::ExitReport;
+use super::images::{self, Opened};
 use super::outgoing::Totals;
 use super::pair_settings::PairSettings;
 use super::{HostError, system};
@@ -43,6 +45,8 @@ pub enum Request {
     Leave(Reply),
     /// Carry out this operation on the machine, wherever it runs by then.
     Operate(Operation),
+    /// Attach this image to the guest.
+    Attach(Opened, Reply),
 }
 
 /// Sends the answer to a request. If it is dropped, the sender of the request learns that there is no answer.
@@ -121,6 +125,8 @@ pub struct ReplicaSettings {
 
 /// The status of this host, and the operator's requests.
 pub struct HostControl {
+    /// For the tasks that it starts.
+    this: Weak<HostControl>,
     console: Arc<ConsoleBuffer>,
     status: Mutex<Status>,
     safe_mode_cause: Mutex<Option<SafeModeCause>>,
@@ -149,6 +155,8 @@ pub struct HostControl {
     settings: OnceLock<ReplicaSettings>,
     pair_status: Mutex<PairStatus>,
     image: Mutex<Option<String>>,
+    /// The images that a machine of this host is about to need, and since when.
+    open_images: Mutex<Option<(Vec<Arc<RootImage>>, Instant)>>,
 }
 
 /// Maximum number of events that wait for a receiver.
@@ -161,7 +169,8 @@ impl HostControl {
     /// The status of the machine `vm` on `host`.
     pub fn new(console: Arc<ConsoleBuffer>, vm: &str, host: &str) -> Arc<Self> {
         let status = Status { vm: vm.into(), host: host.into(), ..Status::default() };
-        Arc::new(HostControl {
+        Arc::new_cyclic(|this| HostControl {
+            this: this.clone(),
             console,
             summary: watch::Sender::new(Summary::default()),
             events: broadcast::Sender::new(MAX_EVENTS),
@@ -187,6 +196,7 @@ impl HostControl {
             settings: OnceLock::new(),
             pair_status: Mutex::default(),
             image: Mutex::default(),
+            open_images: Mutex::default(),
         })
     }
 
@@ -354,6 +364,27 @@ impl HostControl {
         *self.image.lock().unwrap_or_else(PoisonError::into_inner) = image;
     }
 
+    /// Keeps these images open for a while, in place of earlier ones.
+    pub(super) fn keep_open(&self, images: Vec<Arc<RootImage>>) {
+        *self.open_images.lock().unwrap_or_else(PoisonError::into_inner) = Some((images, Instant::now()));
+    }
+
+    /// Ends that while.
+    pub(super) fn close_unused_images(&self) {
+        let mut open = self.open_images.lock().unwrap_or_else(PoisonError::into_inner);
+        open.take_if(|(_, since)| since.elapsed() > images::KEPT_OPEN);
+    }
+
+    /// Answers a command with a task.
+    fn in_task<F>(&self, work: impl FnOnce(Arc<Self>, Reply) -> F) -> Pending
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let (reply, answer) = Reply::new();
+        task::spawn(work(self.this.upgrade().expect("it is in use"), reply));
+        Pending::Later(answer)
+    }
+
     /// The VM's events from now on, as this host sees them.
     pub fn events(&self) -> broadcast::Receiver<Event> {
         self.events.subscribe()
@@ -417,7 +448,7 @@ impl HostControl {
         }
     }
 
-    fn ask(&self, request: Request) {
+    pub(super) fn ask(&self, request: Request) {
         self.requests.lock().unwrap_or_else(PoisonError::into_inner).push_back(request);
         self.requested.notify_one();
     }
@@ -490,6 +521,8 @@ impl ControlHandler for HostControl {
         status.pair = self.pair_status.lock().unwrap_or_else(PoisonError::into_inner).clone();
         status.has_lost_writes = self.has_lost_writes();
         status.description.image = self.image.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        status.description.attached_images =
+            self.vm().map(|vm| vm.pages.attachments().images().map(Into::into).collect());
         status.description.boot_time_ns = self.console.boot_time_ns();
         let network = self.network.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some(port) = network {
@@ -505,7 +538,7 @@ impl ControlHandler for HostControl {
     }
 
     fn command(&self, command: Command, requester: &Requester) -> Result<Pending, ControlError> {
-        if !matches!(command, Command::Leave | Command::Save) {
+        if !matches!(command, Command::Leave | Command::Save | Command::OpenImage(_)) {
             self.check_accepts()?;
         }
         if self.requests.lock().unwrap_or_else(PoisonError::into_inner).len() >= MAX_REQUESTS {
@@ -517,6 +550,12 @@ impl ControlHandler for HostControl {
             Command::PowerButton => self.operate_on(Operation::PowerButton, "stopping"),
             Command::Pause => self.operate_on(Operation::Pause, "the guest is being paused"),
             Command::Resume => self.operate_on(Operation::Resume, "the guest is resuming"),
+            Command::Reset if self.console.with_services(|services| services.has_replaced) => {
+                return Err(ControlError::NotPossible(
+                    "its services were updated since it booted, and a reset would run their old versions on the new \
+                     data: use `lockstep restart`",
+                ));
+            }
             Command::Reset => self.operate_on(Operation::Reset, "the VM is being reset"),
             Command::Switch => {
                 let (reply, answer) = Reply::new();
@@ -532,6 +571,11 @@ impl ControlHandler for HostControl {
                 let keeper = self.keeper().ok_or(ControlError::NotPossible("this host runs without --keep-last"))?;
                 Pending::Later(keeper.save().map_err(ControlError::NotPossible)?)
             }
+            Command::OpenImage(id) => self.in_task(|this, reply| images::open_for_primary(this, id, reply)),
+            Command::AttachImage(_) if self.vm().is_some_and(|vm| stock::is_stock(&vm.boot)) => {
+                return Err(ControlError::NotPossible("a guest with a stock kernel (--kernel) gets no further images"));
+            }
+            Command::AttachImage(id) => self.in_task(|this, reply| images::attach(this, id, reply)),
             Command::Snapshot => return Err(ControlError::NotPossible("a snapshot needs its own connection")),
             Command::Tunnel => return Err(ControlError::NotPossible("a tunnel needs its own connection")),
         })

@@ -13,9 +13,10 @@ use lockstep_replication::message::{Envelope, Message};
 use lockstep_replication::phase::Phase;
 
 use super::HostError;
-use super::channel::{ChannelEvent, Connection};
+use super::channel::{ChannelError, ChannelEvent, Connection};
 use super::control::{Reply, Request};
 use super::guest::{Guest, VcpuReport};
+use super::images::Opened;
 use super::machine_log::News;
 use super::state::{Event, HostState, NextRole, STOP_PATIENCE};
 
@@ -73,6 +74,11 @@ pub(super) trait RoleDriver {
     /// An operator wants the other host to take over.
     fn on_switch(&mut self, reply: Reply) -> Result<(), HostError>;
 
+    /// An operator wants the guest to have an image.
+    fn on_attach(&mut self, _opened: Opened, reply: Reply) {
+        reply.refuse("this host does not run the machine".into());
+    }
+
     /// Called regularly, to check for failures that cause no event.
     fn refresh(&mut self) -> Result<(), HostError>;
 
@@ -128,6 +134,7 @@ where
         match event {
             Event::Refresh => {
                 self.report();
+                self.host.control.close_unused_images();
                 self.host.stop_without_answer(self.protocol.phase() == Phase::Asking);
                 self.refresh()
             }
@@ -149,6 +156,10 @@ where
             }
             Event::Requested(Request::Switch(reply)) => self.on_switch(reply),
             Event::Requested(Request::Leave(reply)) => self.on_leave(reply),
+            Event::Requested(Request::Attach(opened, reply)) => {
+                self.on_attach(opened, reply);
+                Ok(())
+            }
             // Carried out or forwarded as soon as it is known which host runs the machine.
             Event::Requested(Request::Operate(operation)) => {
                 self.host.operations.push_back(operation);
@@ -247,6 +258,10 @@ where
                     Err(error) => return self.lose(&error),
                 },
                 Ok(None) => return Ok(()),
+                Err(ChannelError::LacksImages(images)) => {
+                    self.host.lacked_images = images;
+                    return self.feed(Input::Disconnected);
+                }
                 Err(error) => return self.lose(&error),
             }
         }

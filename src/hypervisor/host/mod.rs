@@ -16,6 +16,7 @@ pub mod events;
 pub mod exit_report;
 mod gathering;
 pub mod guest;
+pub mod images;
 pub mod incoming;
 pub mod limits;
 pub mod log_copy;

@@ -111,6 +111,7 @@ pub async fn run(site: HostConfig, start: Start) -> Result<PairEnd, HostError> {
         listener: Listener::new(listener),
         peers,
         next_peer: 0,
+        lacked_images: Vec::new(),
         connection: None,
         guest: None,
         log_copy: None,

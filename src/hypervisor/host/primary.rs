@@ -1,6 +1,7 @@
 //! The driver of a primary: it runs the guest, sends its log, and transfers its state to a new backup.
 
 mod acknowledgements;
+mod attachment;
 mod checkpoints;
 mod coordination;
 mod divergence;
@@ -26,12 +27,14 @@ use lockstep_replication::output_gate::{Gated, Protection};
 use lockstep_replication::phase::Phase;
 use lockstep_replication::primary::{Action, NoSwitch, Primary};
 use lockstep_store::machine_log;
+use lockstep_transport::features::Feature;
 
 use super::backends::HostBackends;
 use super::channel::Connection;
 use super::control::Reply;
 use super::driver::{self, RoleDriver};
 use super::guest::{Guest, Mode, Recording, VcpuReport};
+use super::images::Opened;
 use super::machine_log::snapshots::SnapshotThread;
 use super::machine_log::{HostLog, News};
 use super::outgoing::Batch;
@@ -59,6 +62,8 @@ pub(super) struct PrimaryRole {
     last_report: Option<VcpuReport>,
     /// Where to answer the operator who requested a switch.
     switch: Option<Reply>,
+    /// The image that is being attached.
+    attaching: Option<attachment::Attaching>,
     /// The number after the last awaited entry that was sent.
     awaited_end: u64,
     /// The same for those that are durable.
@@ -84,6 +89,7 @@ impl PrimaryRole {
             source: None,
             last_report: None,
             switch: None,
+            attaching: None,
             awaited_end: 0,
             durable_end: 0,
             snapshots: None,
@@ -309,6 +315,7 @@ impl RoleDriver for Driver<'_> {
             }
             () = outgoing.ready(), if sends_the_log => self.on_entries(),
             () = outgoing.rest_ends(), if rests => Ok(()),
+            () = tokio::time::sleep(attachment::POLL_INTERVAL), if self.role.attaching.is_some() => Ok(()),
             sent = source::next(&mut self.role.source), if clear => self.on_transfer(sent),
         }
     }
@@ -425,6 +432,9 @@ impl RoleDriver for Driver<'_> {
                 self.perform(claim)?;
             }
         }
+        if self.role.attaching.is_some() {
+            self.follow_attachment()?;
+        }
         self.coordinate()?;
         self.gather();
         self.defer_acknowledgements();
@@ -496,6 +506,12 @@ impl RoleDriver for Driver<'_> {
             refuse(connection, Refusal::Busy);
             return Ok(());
         }
+        if !self.host.terms.images.is_empty() && !connection.peer_has(Feature::ATTACHED_IMAGES) {
+            tracing::warn!("refused a standby: it is too old for {}: upgrade it first", Feature::ATTACHED_IMAGES);
+            // A backup of release 0.8 ends at this reason.
+            refuse(connection, Refusal::Outdated(String::new()));
+            return Ok(());
+        }
         self.host.connection = Some(connection);
         self.feed(Input::Connected)?;
         // The connection was accepted with its hello already received.
@@ -512,10 +528,17 @@ impl RoleDriver for Driver<'_> {
         self.feed(Input::SwitchRequested)
     }
 
+    fn on_attach(&mut self, opened: Opened, reply: Reply) {
+        self.begin_attachment(opened, reply);
+    }
+
     fn refresh(&mut self) -> Result<(), HostError> {
         // Without a backup, nothing else takes entries that nobody awaits. The machine log needs them, too.
         self.on_logged()?;
         self.end_rest_if_running();
+        if let (Some(guest), None) = (&self.host.guest, &self.role.attaching) {
+            self.host.terms.images = guest.pages.attachments().images().map(Into::into).collect();
+        }
         self.host.backends.disk.iter().for_each(|disk| disk.remind());
         self.host.machine_log.iter_mut().for_each(HostLog::send_if_due);
         self.pace();

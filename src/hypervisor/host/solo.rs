@@ -124,6 +124,10 @@ pub async fn run<L: Log + Send + 'static>(
                         reply.refuse("this machine has no standby: it was started alone".into());
                         false
                     }
+                    Request::Attach(_, reply) => {
+                        reply.refuse("only the guest of a replica gets further images".into());
+                        false
+                    }
                     Request::Leave(reply) => {
                         reply.refuse("this host runs the machine, and no other".into());
                         false

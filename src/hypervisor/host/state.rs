@@ -9,7 +9,7 @@ use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_machine::machine::cpu::Cpu;
 use lockstep_machine::machine::cpuid::Description;
 use lockstep_machine::machine::divergence::Divergence;
-use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::machine::snapshot::{Boot, RootImageId};
 use lockstep_machine::machine::{Revision, Tracking};
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_machine::stock;
@@ -77,6 +77,8 @@ pub(super) struct HostState {
     pub next_peer: usize,
     /// What this host announces to the next replica.
     pub terms: Terms,
+    /// The images that this host must open before it connects to its primary again.
+    pub lacked_images: Vec<RootImageId>,
     /// How it works with the last one.
     pub pairing: Pairing,
     /// The instruction sets of its last machine.

@@ -1,5 +1,6 @@
 //! Decides how two replicas form a pair. Each announces its terms, and both draw the same conclusion.
 
+use lockstep_image::roots::RootId;
 use lockstep_machine::machine::cpuid;
 use lockstep_replication::{Identity, Pairing, cpus_match};
 use serde::{Deserialize, Serialize};
@@ -18,6 +19,9 @@ pub(super) struct Terms {
     pub takes_any_cpu: bool,
     /// Of a primary.
     pub takes_checkpoints: bool,
+    /// Of a primary: the images that are attached to its guest. A backup opens them before it asks for the guest's state.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub images: Vec<RootId>,
     /// Of a primary.
     #[serde(flatten)]
     pub pair: PairSettings,

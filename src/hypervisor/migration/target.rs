@@ -7,8 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use lockstep_machine::any::{AnyBlank, AnyError, AnyMachine};
 use lockstep_machine::log::file::LogError;
-use lockstep_machine::machine::Machine;
-use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::machine::root_image::{self, RootImage, RootImageError};
+use lockstep_machine::machine::snapshot::{Boot, RootImageId};
+use lockstep_machine::machine::{Machine, MachineError};
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_machine::stock::StockError;
 
@@ -98,6 +99,7 @@ impl Checkpoint {
     pub(crate) fn begin(mut target: Target, state: GuestState) -> Result<Self, AnyError> {
         target.bar.finish();
         target.blank.check(&state.machine)?;
+        target.open_images_of(&state)?;
         let (backlog, next) = Default::default();
         Ok(Checkpoint { target, backlog, state, received_ns: boot_clock_ns(), next })
     }
@@ -111,15 +113,17 @@ impl Checkpoint {
 
     /// The next checkpoint is complete with `state`, and replaces this one. After an error, neither can be used.
     pub fn complete(&mut self, state: GuestState) -> Result<(), RestoreError> {
-        self.complete_later(state);
+        self.complete_later(state)?;
         self.load_for(Duration::MAX)
     }
 
     /// The same, but leaves its pages to [`load_for`](Self::load_for), which must finish before a machine is made.
-    pub(crate) fn complete_later(&mut self, mut state: GuestState) {
+    pub(crate) fn complete_later(&mut self, mut state: GuestState) -> Result<(), AnyError> {
+        self.target.open_images_of(&state)?;
         self.backlog.extend(std::mem::take(&mut self.next).chunks);
         state.console.continue_from(std::mem::take(&mut self.state.console));
         (self.state, self.received_ns) = (state, boot_clock_ns());
+        Ok(())
     }
 
     /// Whether pages are left to load.
@@ -146,6 +150,8 @@ pub struct Target {
     disk: Option<Arc<DiskPort>>,
     status: TransferStatus,
     bar: Bar,
+    /// The images that the state has attached, or is expected to.
+    images: Vec<Arc<RootImage>>,
 }
 
 impl Target {
@@ -156,7 +162,21 @@ impl Target {
             disk.begin_receiving()?;
         }
         let status = TransferStatus { total_bytes: boot.memory_bytes, ..TransferStatus::default() };
-        Ok(Target { blank, unpacker: Unpacker::default(), disk, status, bar: Bar::new("state of the guest") })
+        let bar = Bar::new("state of the guest");
+        Ok(Target { blank, unpacker: Unpacker::default(), disk, status, bar, images: Vec::new() })
+    }
+
+    /// Keeps these images open for the machine, in place of earlier ones. Returns one that this host lacks.
+    pub(crate) fn keep_open(&mut self, images: impl Iterator<Item = RootImageId>) -> Option<RootImageId> {
+        let found = Vec::from_iter(images.map(|id| root_image::find_here(id).ok_or(id)));
+        self.images = found.iter().flatten().cloned().collect();
+        found.into_iter().find_map(Result::err)
+    }
+
+    /// Fails unless this host has the images of a checkpoint.
+    fn open_images_of(&mut self, state: &GuestState) -> Result<(), AnyError> {
+        let lacked = self.keep_open(state.machine.devices.attachments().images());
+        lacked.map_or(Ok(()), |id| Err(MachineError::from(RootImageError::Missing(id)).into()))
     }
 
     /// Loads a chunk into the machine or its disk.

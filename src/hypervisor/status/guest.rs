@@ -1,5 +1,6 @@
 //! The parts of a [`Status`](super::Status) that describe the guest and its protection.
 
+use lockstep_image::roots::RootId;
 use serde::{Deserialize, Serialize};
 
 /// How a guest gets along with other processors.
@@ -24,6 +25,8 @@ pub struct Description {
     pub ports: Vec<String>,
     /// When the guest of a pair has booted, in nanoseconds since 1970 UTC.
     pub boot_time_ns: Option<u64>,
+    /// The images that are attached to it. `None`: it does not run on this host.
+    pub attached_images: Option<Vec<RootId>>,
 }
 
 /// What keeps a host from shortening its machine log.

@@ -58,11 +58,14 @@ pub(crate) struct Services {
     pub now: Vec<ServiceStatus>,
     /// The states after each end and each new result of a health check, until they are made events.
     pub changes: Vec<ServiceStatus>,
+    /// Whether a container was replaced, so that the guest's boot no longer describes its services.
+    pub has_replaced: bool,
 }
 
 impl Services {
     /// Takes the kernel's [text](lockstep_abi::streams::CONTAINERS). One that `is_inherited` has no news.
     pub fn update(&mut self, text: &str, is_inherited: bool) {
+        self.has_replaced = text.lines().any(|line| line == "replaced");
         let now = text.split_inclusive('\n').filter_map(ServiceStatus::parse).collect();
         let (before, unknown) = (std::mem::replace(&mut self.now, now), ServiceStatus::default());
         for new in &mut self.now {

@@ -16,6 +16,7 @@ use super::entry::{Answer, Body, Entry};
 use crate::machine::digest::{Digest, PageCheck};
 use crate::machine::execution_point::ExecutionPoint;
 use crate::machine::interface::{ConsoleInput, Control, EndReason};
+use crate::machine::snapshot::RootImageId;
 
 mod disk;
 mod error;
@@ -45,12 +46,14 @@ const PREEMPTION: u64 = 7;
 const STREAM_INPUT: u64 = 8;
 /// Writes that complete before they are stable. Release 0.4 refuses this kind, because it would forget them.
 const DISK_EARLY: u64 = 9;
+/// [`Control::Attach`]. The number before it is that of a [`CUT`].
+const ATTACH: u64 = 11;
 
 /// A batch of a machine log that counts as one entry: the entries after it do not continue those before it, and need a
 /// later snapshot. Decoders refuse it.
 pub const CUT: &[u8] = &[EXTENDED, 10];
 
-/// The operator's commands, each at the index that is its number in the log.
+/// The operator's commands without an argument, each at the index that is its number in the log.
 const CONTROLS: [Control; 5] = [Control::Pause, Control::Resume, Control::Reset, Control::Switch, Control::PowerButton];
 
 /// Exits delta of 2 to 255: one byte.
@@ -234,6 +237,12 @@ impl Encoder {
                 short.put(DISK, 1);
                 disk::encode(completions, short, out)?;
             }
+            Body::Control(Control::Attach(image)) => {
+                short.put(ATTACH, 1);
+                out.extend_from_slice(short.bytes());
+                out.extend_from_slice(&image.bytes.to_le_bytes());
+                out.extend_from_slice(&image.digest.to_le_bytes());
+            }
             Body::Control(control) => {
                 short.put(CONTROL, 1);
                 short.put(CONTROLS.iter().position(|known| known == control).expect("all are listed") as u64, 1);
@@ -405,6 +414,11 @@ impl Decoder {
                     let number = bytes.take(1)? as u8;
                     let control = CONTROLS.get(usize::from(number)).ok_or(CodecError::UnknownControl(number))?;
                     Body::Control(*control)
+                }
+                ATTACH => {
+                    let length = bytes.take(8)?;
+                    let digest = u128::from(bytes.take(8)?) | u128::from(bytes.take(8)?) << 64;
+                    Body::Control(Control::Attach(RootImageId { bytes: length, digest }))
                 }
                 WALL_CLOCK => Body::WallClock(bytes.take(8)?),
                 PREEMPTION => Body::Preemption(Box::new(preemption::decode(&mut bytes)?)),

@@ -3,7 +3,7 @@
 use super::entry::{Answer, Body};
 use crate::machine::blocks::Outcome;
 use crate::machine::digest::REGISTER_NAMES;
-use crate::machine::interface::ConsoleInput;
+use crate::machine::interface::{ConsoleInput, Control};
 use std::fmt;
 
 /// The kind of an entry.
@@ -150,6 +150,7 @@ pub fn details(body: &Body) -> String {
             let (pages, rest) = (u32::from(part.pages), if part.is_last { " and the processor" } else { "" });
             format!("part {}: {pages} page{}{rest} in {} bytes", part.index, plural(pages), part.bytes.len())
         }
+        Body::Control(Control::Attach(image)) => format!("attach {:032x} {} bytes", image.digest, image.bytes),
         Body::Control(control) => format!("{control:?}").to_lowercase(),
         Body::Answer(Answer::HostName(word)) => format!("\"{}\"", host_name_part(*word).escape_ascii()),
         Body::Digest(digest) => {

@@ -22,7 +22,7 @@ use super::snapshot::{Boot, MachineState, STATE_VERSION, StateError};
 use super::system_calls::CallNames;
 use super::vcpu::{KvmError, Vcpu};
 use super::vcpu_state::VcpuState;
-use crate::machine::devices::Devices;
+use crate::machine::devices::{DeviceStateError, Devices};
 
 /// A machine without a guest.
 pub struct Blank {
@@ -111,6 +111,9 @@ impl Blank {
             return Err(StateError::Exits(state.exits).into());
         }
         let devices = Devices::from_state(&state.devices, self.boot.net, self.boot.disk).map_err(StateError::Device)?;
+        if !devices.images.is_valid(&self.boot) {
+            return Err(StateError::Device(DeviceStateError::Images).into());
+        }
         let (page, passed) = state.safepoints.map_or((0, 0), |safepoints| (safepoints.page, safepoints.count));
         if page != devices.pv.safepoint_page
             || state.safepoints.is_some() && (page == 0 || !self.safepoints.set_page(page, passed))
@@ -132,6 +135,7 @@ impl Blank {
         // The digest already includes the pages that were put here.
         self.pages.take_for_digest(false)?;
         let mut machine = self.machine(devices);
+        state.devices.attachments().iter().try_for_each(|attachment| machine.map_image(attachment))?;
         machine.at = ExecutionPoint::new(state.exits, state.polls);
         (machine.halted, machine.waiting, machine.paused) = (state.halted, state.waiting, state.paused);
         Ok(machine)

@@ -19,7 +19,7 @@ use super::execution_point::ExecutionPoint;
 use super::incident::Incident;
 use super::packets::{Offloads, Packets};
 use super::preemption::Part;
-use super::snapshot::MachineState;
+use super::snapshot::{MachineState, RootImageId};
 use super::vitals::Vitals;
 
 /// What can stop a machine, reported by [`Inputs`] or [`Outputs`].
@@ -89,6 +89,9 @@ pub enum Control {
     Switch,
     /// The power button is pressed. A guest that watches the button shuts down by itself; any other machine is stopped.
     PowerButton,
+    /// The guest gets this root image in [a slot](lockstep_abi::attached_image). Nothing happens if it has the image
+    /// already, or there is [no place](super::devices::images::Attachments::place) for it.
+    Attach(RootImageId),
 }
 
 /// A part of one console client's keyboard stream. After a failover, `session` and `offset` tell the new primary how

@@ -18,6 +18,7 @@ use std::time::Instant;
 use vm_memory::{Bytes, VolatileSlice};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::devices::images::Attachments;
 use super::memory;
 use super::ram::Ram;
 use super::safepoint::{PAGE, Safepoints};
@@ -172,6 +173,11 @@ impl Drop for DirtyLog {
 }
 
 impl Pages {
+    /// The images that the guest has in its memory now, besides its RAM and the image of its boot.
+    pub fn attachments(&self) -> Attachments {
+        self.inner.vm.attachments()
+    }
+
     /// The pages of `ram`, which belongs to `vm`. With `digests`, KVM already logs the guest's writes, and they are
     /// recorded for digests.
     pub(crate) fn new(ram: Ram, vm: Arc<Vm>, safepoints: Safepoints, digests: bool) -> Self {

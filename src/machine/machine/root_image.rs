@@ -2,6 +2,8 @@
 //!
 //! A machine identifies its image by size and digest. Open the file before creating the machine; then [`find`] returns
 //! the image. With an [index](keep_index), later processes find it without opening it first.
+//!
+//! An image that was [opened](open) by its path stays open. One that [`find`] has opened is closed with its last user.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -9,10 +11,11 @@ use std::io;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::ptr::NonNull;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use lockstep_abi::root_image::{MAGIC, SUPERBLOCK};
 use lockstep_image::integrity;
+use lockstep_image::roots::Roots;
 use nix::sys::mman::{MapFlags, ProtFlags, mmap, mprotect, munmap};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -51,6 +54,9 @@ pub enum RootImageError {
         digest = .0.digest
     )]
     Missing(RootImageId),
+    /// The [fetcher](fetch_with) has failed, for this reason.
+    #[error("{0}")]
+    NotFetched(String),
 }
 
 /// An open root image, mapped into this process.
@@ -67,7 +73,41 @@ unsafe impl Send for RootImage {}
 // SAFETY: as above.
 unsafe impl Sync for RootImage {}
 
-static OPEN: Mutex<BTreeMap<u128, Arc<RootImage>>> = Mutex::new(BTreeMap::new());
+/// The open images, by digest.
+struct Open {
+    all: BTreeMap<u128, Weak<RootImage>>,
+    /// Those that stay open without a user.
+    kept: BTreeMap<u128, Arc<RootImage>>,
+}
+
+impl Open {
+    fn lock() -> MutexGuard<'static, Open> {
+        static OPEN: Mutex<Open> = Mutex::new(Open { all: BTreeMap::new(), kept: BTreeMap::new() });
+        // A panic elsewhere cannot leave a partial entry in the maps.
+        OPEN.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn add(&mut self, image: RootImage) -> Arc<RootImage> {
+        let image = Arc::new(image);
+        self.all.retain(|_, image| image.strong_count() > 0);
+        self.all.insert(image.id.digest, Arc::downgrade(&image));
+        image
+    }
+
+    fn get(&self, id: RootImageId) -> Option<Arc<RootImage>> {
+        self.all.get(&id.digest)?.upgrade().filter(|image| image.id == id)
+    }
+}
+
+/// Brings an image to this host, and returns its file. A vCPU's thread may call it.
+pub type Fetcher = Box<dyn Fn(RootImageId) -> Result<PathBuf, String> + Send + Sync>;
+
+static FETCHER: OnceLock<Fetcher> = OnceLock::new();
+
+/// Has [`find`] ask `fetcher` for the images that this host lacks. Only the first call has an effect.
+pub fn fetch_with(fetcher: impl FnOnce() -> Fetcher) {
+    FETCHER.get_or_init(fetcher);
+}
 
 /// The directory of the [index](root_index).
 static INDEX: OnceLock<PathBuf> = OnceLock::new();
@@ -81,6 +121,18 @@ pub fn keep_index(directory: PathBuf) {
 /// Opens an image so that [`find`] can return it. Reads the whole file to compute its digest, and refuses one of
 /// lockstep's own files that no longer has the right one.
 pub fn open(path: &Path) -> Result<RootImageId, RootImageError> {
+    let image = load(path)?;
+    let (id, image) = (image.id, Open::lock().add(image));
+    keep(image);
+    Ok(id)
+}
+
+/// Lets an image stay open without a user.
+pub fn keep(image: Arc<RootImage>) {
+    Open::lock().kept.insert(image.id.digest, image);
+}
+
+fn load(path: &Path) -> Result<RootImage, RootImageError> {
     let read = |source| RootImageError::Read { path: path.into(), source };
     let file = File::open(path).map_err(read)?;
     let bytes = file.metadata().map_err(read)?.len();
@@ -103,27 +155,43 @@ pub fn open(path: &Path) -> Result<RootImageId, RootImageError> {
     if let Some(Err(error)) = INDEX.get().map(|index| root_index::add(index, id.digest, path)) {
         tracing::debug!("cannot remember the path of the root image {}: {error}", path.display());
     }
-    // A panic elsewhere cannot leave a partial entry in the map.
-    OPEN.lock().unwrap_or_else(PoisonError::into_inner).insert(id.digest, Arc::new(image));
-    Ok(id)
+    Ok(image)
 }
 
-/// The image with this identity: an open one, or one from the index.
-pub fn find(id: RootImageId) -> Result<Arc<RootImage>, RootImageError> {
-    let find_open = || {
-        let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
-        if !open.contains_key(&id.digest)
-            && let Some(image) = open.values().find_map(|image| image.without_appendix(id))
-        {
-            open.insert(id.digest, Arc::new(image));
+/// Whether [`find`] would return this image without reading a file.
+pub fn is_open(id: RootImageId) -> bool {
+    Open::lock().get(id).is_some()
+}
+
+/// The file that an image has once the agent that has started this process has fetched it.
+pub fn path_at_agent(id: RootImageId) -> Option<PathBuf> {
+    Some(Roots::at(std::env::var_os(integrity::ROOTS_VARIABLE)?.into()).path(id.into()))
+}
+
+/// The image with this identity, if this host has it: an open one, the agent's, or one from the index.
+pub fn find_here(id: RootImageId) -> Option<Arc<RootImage>> {
+    let kept = {
+        let open = Open::lock();
+        if let Some(image) = open.get(id) {
+            return Some(image);
         }
-        open.get(&id.digest).filter(|image| image.id == id).cloned()
+        Vec::from_iter(open.kept.values().cloned())
     };
-    if let Some(image) = find_open() {
+    let indexed = INDEX.get().into_iter().flat_map(|index| root_index::paths(index, id.digest));
+    let mut files = path_at_agent(id).into_iter().chain(indexed).filter_map(|path| load(&path).ok());
+    let part = kept.iter().find_map(|image| image.without_appendix(id));
+    let image = part.or_else(|| files.find_map(|it| if it.id == id { Some(it) } else { it.without_appendix(id) }))?;
+    Some(Open::lock().add(image))
+}
+
+/// The image with this identity: one [of this host](find_here), or else one from the [fetcher](fetch_with).
+pub fn find(id: RootImageId) -> Result<Arc<RootImage>, RootImageError> {
+    if let Some(image) = find_here(id) {
         return Ok(image);
     }
-    let mut known = INDEX.get().into_iter().flat_map(|index| root_index::paths(index, id.digest));
-    known.find_map(|path| open(&path).ok().and_then(|_| find_open())).ok_or(RootImageError::Missing(id))
+    let fetch = FETCHER.get().ok_or(RootImageError::Missing(id))?;
+    let image = load(&fetch(id).map_err(RootImageError::NotFetched)?)?;
+    if image.id == id { Ok(Open::lock().add(image)) } else { Err(RootImageError::Missing(id)) }
 }
 
 impl RootImage {

@@ -47,6 +47,7 @@ pub mod debug;
 mod discard;
 mod flags;
 mod hang;
+mod images;
 mod incident;
 mod preempt;
 mod state;
@@ -304,6 +305,7 @@ impl Machine {
                 Some(Event::Control(Control::Pause)) => self.paused = true,
                 Some(Event::Control(Control::Resume)) => self.paused = false,
                 Some(Event::Control(Control::Switch)) => {}
+                Some(Event::Control(Control::Attach(image))) => self.attach(image)?,
                 Some(Event::Control(Control::PowerButton)) => {
                     if !self.devices.pv.press_power_button(&self.memory) {
                         return Ok(Some(EndReason::Stopped));
@@ -495,6 +497,7 @@ impl Machine {
                                 data.copy_from_slice(&self.devices.streams.address().to_le_bytes());
                             }
                             discard::describe(self.revision, offset, data);
+                            images::describe(&self.devices.images, offset, data);
                         }
                         (_, Some(offset)) => self.devices.read_virtio(offset, data),
                         (None, None) => data.fill(0xff),
@@ -512,6 +515,8 @@ impl Machine {
                             self.name_safepoint_page(page);
                         } else if let (pv::DISCARD, Ok(pages)) = (offset, data.try_into()) {
                             self.discard(u64::from_le_bytes(pages))?;
+                        } else if let (pv::DETACH, Ok(slot)) = (offset, data.try_into()) {
+                            self.detach(u64::from_le_bytes(slot))?;
                         } else if let (pv::LOG_FLAGS, Ok(address)) = (offset, data.try_into()) {
                             self.log_flags(u64::from_le_bytes(address), interface)?;
                         } else if let (pv::INCIDENT, Ok(address)) = (offset, data.try_into()) {

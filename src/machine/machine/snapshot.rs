@@ -3,6 +3,7 @@
 //! The boot has the image and configuration, and is sufficient to run the guest on any host with the same kind of CPU.
 
 use bincode::{Decode, Encode};
+use lockstep_image::roots::RootId;
 
 use super::vcpu_state::VcpuState;
 use crate::machine::devices::{DeviceStateError, DevicesState};
@@ -31,12 +32,24 @@ pub struct Boot {
 }
 
 /// Which root image a machine has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct RootImageId {
     /// Its size in bytes, a multiple of 4096.
     pub bytes: u64,
     /// XXH3 (128 bits) of its contents.
     pub digest: u128,
+}
+
+impl From<RootId> for RootImageId {
+    fn from(RootId { bytes, digest }: RootId) -> Self {
+        RootImageId { bytes, digest }
+    }
+}
+
+impl From<RootImageId> for RootId {
+    fn from(RootImageId { bytes, digest }: RootImageId) -> Self {
+        RootId { bytes, digest }
+    }
 }
 
 /// The configuration of the network card.

@@ -7,6 +7,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use super::backend::Backend;
 use super::cpuid::{self, Description};
+use super::devices::images::Attachment;
 use super::memory::Memory;
 use super::process::{self, ProcessVcpu};
 use super::processors;
@@ -208,6 +209,18 @@ impl Vcpu {
     /// [new code](lockstep_abi::pv::NEW_CODE).
     pub(super) fn set_new_code(&mut self, has_new_code: bool) {
         self.processor.set_new_code(has_new_code);
+    }
+
+    /// Gives the guest an image.
+    pub(super) fn attach(&mut self, attachment: Attachment, image: Arc<RootImage>) -> Result<(), KvmError> {
+        self.processor.attach(attachment, &image)?;
+        self.vm.attach(attachment, image)
+    }
+
+    /// Takes the image in a slot away. Clear the traps first.
+    pub(super) fn detach(&mut self, slot: u8) -> Result<(), KvmError> {
+        self.processor.detach(slot)?;
+        self.vm.detach(slot)
     }
 
     /// What its CPUID says.

@@ -302,6 +302,8 @@ impl StockMachine {
             }
             // They are parked already, unless the backup was lost before its last checkpoint.
             Control::Switch => drop(self.vcpus.park()),
+            // Its host refuses the request.
+            Control::Attach(_) => {}
             Control::PowerButton => {
                 self.was_asked_to_end = true;
                 self.bus.interrupt(layout::POWER_BUTTON_IRQ).map_err(halt("press the power button"))?;

@@ -22,7 +22,7 @@ pub async fn cluster(arbiter: &ArbiterUri) -> anyhow::Result<Option<View>> {
 }
 
 async fn is_here(id: RootImageId) -> anyhow::Result<bool> {
-    Ok(tokio::task::spawn_blocking(move || root_image::find(id).is_ok()).await?)
+    Ok(tokio::task::spawn_blocking(move || root_image::find_here(id).map(root_image::keep).is_some()).await?)
 }
 
 /// Opens an image, so that machines of this process find it. If this computer has not used it, it is fetched into

@@ -41,7 +41,7 @@ impl Driver<'_> {
     fn restore(&mut self, rest: &[u8]) -> Result<(), HostError> {
         let state = GuestState::from_bytes(rest).map_err(RestoreError::State)?;
         if let Some(checkpoint) = &mut self.role.checkpoint {
-            checkpoint.complete_later(state);
+            checkpoint.complete_later(state)?;
             return self.load_checkpoint();
         }
         let Some(target) = self.role.target.take() else { return self.replace_parked_machine(state) };

@@ -5,6 +5,7 @@
 //! has the features, and its second the [terms](crate::host::terms) as JSON.
 
 use lockstep_machine::log::frame::{self, FrameKind};
+use lockstep_machine::machine::root_image;
 use lockstep_replication::message::{Envelope, Message};
 use lockstep_transport::features::{Feature, Features};
 
@@ -16,6 +17,11 @@ impl Connection {
     /// Whether the peer, whose hello has arrived, lacks a feature that every replica of release 0.8 has.
     pub(in crate::host) fn is_peer_outdated(&self) -> bool {
         !self.features.has(Feature::LOG_RELAY)
+    }
+
+    /// Whether the peer has announced this feature.
+    pub(in crate::host) fn peer_has(&self, feature: Feature) -> bool {
+        self.features.has(feature)
     }
 
     fn announce(&mut self) -> Result<(), ChannelError> {
@@ -63,7 +69,16 @@ impl Connection {
     /// The backup's part. An announcement comes before all messages.
     pub(super) fn take_announcement(&mut self) -> Result<(), ChannelError> {
         let is_at_start = self.traffic.received == (self.filled - self.used) as u64;
-        if is_at_start && self.extract_announcement()? { self.announce() } else { Ok(()) }
+        if !is_at_start || !self.extract_announcement()? {
+            return Ok(());
+        }
+        let images = Vec::from_iter(self.peer_terms.iter().flat_map(|terms| &terms.images).map(|&id| id.into()));
+        // Without an answer, the primary takes no notice of this connection.
+        if images.iter().all(|&id| root_image::is_open(id)) {
+            self.announce()
+        } else {
+            Err(ChannelError::LacksImages(images))
+        }
     }
 }
 

@@ -35,6 +35,7 @@ use lockstep_os::task::{self, Runtime};
 use lockstep_replication::phase::Phase;
 use lockstep_replication::{Identity, Settings, StopReason};
 use lockstep_spec::address::Address;
+use lockstep_transport::features::{Feature, Features};
 use lockstep_transport::{Listener, Service};
 
 use crate::cli::args::http::HttpArgs;
@@ -141,8 +142,9 @@ impl PairArgs {
             let process = Process::this(me.host());
             let (vm, cpu) = (vm.into(), cpu.to_string());
             let program = lockstep_transport::program_version().into();
+            let features = Features::from(Feature::OF_REPLICAS).to_string();
             Entry {
-                replica: Replica { vm, host, process, control, channel, cpu, program, ..Replica::default() },
+                replica: Replica { vm, host, process, control, channel, cpu, program, features, ..Replica::default() },
                 sessions,
             }
         });

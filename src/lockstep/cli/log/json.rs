@@ -4,6 +4,7 @@ use lockstep_machine::log::describe::host_name_part;
 use lockstep_machine::log::entry::{Answer, Body, Entry};
 use lockstep_machine::machine::blocks::{Completion, Outcome};
 use lockstep_machine::machine::digest::{Digest, REGISTER_NAMES};
+use lockstep_machine::machine::interface::Control;
 use lockstep_machine::machine::interface::EndReason;
 use serde_json::{Map, Value, json};
 
@@ -55,6 +56,9 @@ pub fn entry_json(number: u64, entry: &Entry) -> Value {
         }
         Body::Disk(completions) => {
             json!({ "completions": completions.iter().map(completion_json).collect::<Vec<_>>() })
+        }
+        Body::Control(Control::Attach(image)) => {
+            json!({ "operation": "attach", "digest": format!("{:032x}", image.digest), "length": image.bytes })
         }
         Body::Control(control) => json!({ "operation": format!("{control:?}").to_lowercase() }),
         Body::Answer(Answer::HostName(word)) => json!({ "part": host_name_part(*word).escape_ascii().to_string() }),

@@ -3,6 +3,7 @@
 //! Input from the host comes as events. What a device must ask the host goes through [`Inputs`]. A notification is
 //! processed at the exit that brings it.
 
+pub mod images;
 pub mod pic;
 pub mod pit;
 pub mod pv;
@@ -45,10 +46,13 @@ pub struct Devices {
     pub exit_code: Option<u8>,
     pub(super) preemption: PreemptionState,
     pub(super) streams: streams::Streams,
+    pub(super) images: images::Attachments,
 }
 
 /// Version of [`DevicesState`]; included in digests.
-const STATE_VERSION: u32 = 7;
+const STATE_VERSION: u32 = 8;
+/// The version of a state without attached images, so that release 0.8 can read it.
+const V5_STATE_VERSION: u32 = 7;
 /// The version of a state without anything for preemptions and without streams, so that the previous release can read it.
 const V4_STATE_VERSION: u32 = 6;
 /// The version that [`Revision::V3`] wrote. Of the paravirtual page, it has only the safepoint page and the wall clock.
@@ -69,6 +73,7 @@ pub struct DevicesState {
     exit_code: Option<u8>,
     preemption: PreemptionState,
     streams: streams::Streams,
+    images: images::Attachments,
     /// With [`STOCK_STATE_VERSION`], this is all of it.
     stock: Vec<u8>,
 }
@@ -83,6 +88,11 @@ impl DevicesState {
         self.blk.as_ref().map(virtio::blk::BlkState::early_writes).unwrap_or_default()
     }
 
+    /// The images that are attached.
+    pub fn attachments(&self) -> &images::Attachments {
+        &self.images
+    }
+
     pub(crate) fn of_stock_machine(&self) -> Option<&[u8]> {
         (self.version == STOCK_STATE_VERSION).then_some(&self.stock)
     }
@@ -90,13 +100,22 @@ impl DevicesState {
 
 impl Encode for DevicesState {
     fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
-        let DevicesState { version, pic, pit, uart, pv, nic, blk, exit_code, preemption, streams, stock } = self;
+        let DevicesState { version, pic, pit, uart, pv, nic, blk, exit_code, preemption, streams, images, stock } =
+            self;
         if *version == STOCK_STATE_VERSION {
             return (version, stock).encode(encoder);
         }
-        let is_v4 = *version == STATE_VERSION && (*preemption, *streams) == Default::default();
-        (if is_v4 { V4_STATE_VERSION } else { *version }, pic, pit, uart, pv, nic, blk, exit_code).encode(encoder)?;
-        if *version == STATE_VERSION && !is_v4 { (preemption, streams).encode(encoder) } else { Ok(()) }
+        let version = match *version {
+            STATE_VERSION if images.is_empty() && (*preemption, *streams) == Default::default() => V4_STATE_VERSION,
+            STATE_VERSION if images.is_empty() => V5_STATE_VERSION,
+            version => version,
+        };
+        (version, pic, pit, uart, pv, nic, blk, exit_code).encode(encoder)?;
+        match version {
+            STATE_VERSION => (preemption, streams, images).encode(encoder),
+            V5_STATE_VERSION => (preemption, streams).encode(encoder),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -117,10 +136,12 @@ impl<Context> Decode<Context> for DevicesState {
             Decode::decode(decoder)?
         };
         let (nic, blk, exit_code) = Decode::decode(decoder)?;
-        let (preemption, streams) =
-            if version == STATE_VERSION { Decode::decode(decoder)? } else { Default::default() };
-        let version = if matches!(version, V3_STATE_VERSION | V4_STATE_VERSION) { STATE_VERSION } else { version };
-        Ok(DevicesState { version, pic, pit, uart, pv, nic, blk, exit_code, preemption, streams, stock: Vec::new() })
+        let has_streams = matches!(version, V5_STATE_VERSION | STATE_VERSION);
+        let (preemption, streams) = if has_streams { Decode::decode(decoder)? } else { Default::default() };
+        let images = if version == STATE_VERSION { Decode::decode(decoder)? } else { Default::default() };
+        let is_released = matches!(version, V3_STATE_VERSION | V4_STATE_VERSION | V5_STATE_VERSION);
+        let (version, stock) = (if is_released { STATE_VERSION } else { version }, Vec::new());
+        Ok(DevicesState { version, pic, pit, uart, pv, nic, blk, exit_code, preemption, streams, images, stock })
     }
 }
 bincode::impl_borrow_decode!(DevicesState);
@@ -140,6 +161,9 @@ pub enum DeviceStateError {
     /// The serial port.
     #[error("invalid state of the serial port: too many buffered bytes")]
     Uart,
+    /// The slots of attached images.
+    #[error("invalid addresses or slots of attached images")]
+    Images,
     /// The state has a device that the machine does not have, or the other way round.
     #[error("the state is that of a machine with another {0}")]
     OtherMachine(&'static str),
@@ -191,6 +215,7 @@ impl Devices {
             exit_code: None,
             preemption: PreemptionState::default(),
             streams: streams::Streams::default(),
+            images: images::Attachments::default(),
         }
     }
 
@@ -239,6 +264,7 @@ impl Devices {
             exit_code: None,
             preemption: state.preemption,
             streams: state.streams,
+            images: state.images.clone(),
         })
     }
 
@@ -416,6 +442,7 @@ impl Devices {
             exit_code: self.exit_code,
             preemption: self.preemption,
             streams: self.streams,
+            images: self.images.clone(),
             stock: Vec::new(),
         }
     }

@@ -14,16 +14,31 @@ use crate::machine::ram::{Bank, Ram};
 use crate::machine::root_image::RootImage;
 use crate::machine::safepoint::PAGE;
 
-/// The files that a stub has open, by their descriptors there.
+/// The files that a stub has open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
-    Ram = 0,
-    RootImage = 1,
+    Ram,
+    RootImage,
     /// The debugger's pages, and the stubs' mailboxes behind them.
-    Extra = 2,
+    Extra,
+    /// The image in this slot.
+    Attached(u8),
 }
 
-/// The bytes of [`Source::Extra`] for the debugger's own memory, and for its copies of pages of the root image.
+impl Source {
+    /// The file's descriptor in a stub.
+    pub const fn descriptor(self) -> u32 {
+        match self {
+            Source::Ram => 0,
+            Source::RootImage => 1,
+            Source::Extra => 2,
+            // The stubs' parent has its socket in between, and the files that it is receiving.
+            Source::Attached(slot) => 16 + slot as u32,
+        }
+    }
+}
+
+/// The bytes of [`Source::Extra`] for the debugger's own memory, and for its copies of pages of images.
 const DEBUGGER: Range<u64> = 0..1 << 20;
 const COPIES: Range<u64> = DEBUGGER.end..256 << 20;
 /// Where the debugger's part of [`Source::Extra`] ends.
@@ -56,11 +71,12 @@ pub struct Physical {
     /// Keeps the `banks` mapped.
     ram: Ram,
     banks: Vec<Bank>,
-    root: Option<Arc<RootImage>>,
+    /// The root image and the attached ones, each with its address.
+    images: Vec<(Source, u64, Arc<RootImage>)>,
     extra: Arc<MmapRegion>,
     /// The addresses of the debugger's memory.
     debugger: Range<u64>,
-    /// The pages of the root image that have breakpoints: their offsets there, and those of their copies.
+    /// The pages of images that have breakpoints: their addresses, and the offsets of their copies.
     copies: BTreeMap<u64, u64>,
     /// The written pages, one bit each, while they are logged.
     written: Option<Vec<u64>>,
@@ -80,7 +96,7 @@ impl Physical {
         Physical {
             ram: ram.clone(),
             banks: ram.banks().collect(),
-            root,
+            images: Vec::from_iter(root.map(|root| (Source::RootImage, root_image::BASE, root))),
             extra,
             debugger: 0..0,
             copies: BTreeMap::new(),
@@ -103,12 +119,24 @@ impl Physical {
         if self.debugger.contains(&address) {
             return Some(self.extra(DEBUGGER.start + address - self.debugger.start, true));
         }
-        let (root, offset) = (self.root.as_ref()?, address.checked_sub(root_image::BASE)?);
-        if let Some(&copy) = self.copies.get(&offset) {
-            return Some(self.extra(copy, false));
-        }
-        let host = root.address().wrapping_add(offset) as *mut u8;
-        (offset < root.id().bytes).then_some(Frame { source: Source::RootImage, offset, is_writable: false, host })
+        self.copies.get(&address).map(|&copy| self.extra(copy, false)).or_else(|| self.frame_of_image(address))
+    }
+
+    fn frame_of_image(&self, address: u64) -> Option<Frame> {
+        self.images.iter().find_map(|(source, start, image)| {
+            let offset = address.checked_sub(*start).filter(|&offset| offset < image.id().bytes)?;
+            Some(Frame { source: *source, offset, is_writable: false, host: (image.address() + offset) as *mut u8 })
+        })
+    }
+
+    pub fn add_image(&mut self, source: Source, start: u64, image: Arc<RootImage>) {
+        self.images.push((source, start, image));
+    }
+
+    /// Also forgets the copies of the pages of all images, so there must be no breakpoints, and no stub may map them.
+    pub fn remove_image(&mut self, source: Source) {
+        self.images.retain(|(other, ..)| *other != source);
+        self.copies.clear();
     }
 
     fn extra(&self, offset: u64, is_writable: bool) -> Frame {
@@ -198,16 +226,15 @@ impl Physical {
         })
     }
 
-    /// Replaces a page of the root image by a copy. Returns where the copy has the byte at `offset`, and whether it is new.
-    pub fn copy_of_root_image(&mut self, offset: u64) -> Option<(NonNull<u8>, bool)> {
-        let (page, known) = (offset & !(PAGE - 1), self.copies.len() as u64);
+    /// Replaces a page of an image by a copy. Returns where the copy has the byte at `address`, and whether it is new.
+    pub fn copy_of_image(&mut self, address: u64) -> Option<(NonNull<u8>, bool)> {
+        let (page, known) = (address & !(PAGE - 1), self.copies.len() as u64);
         let is_new = !self.copies.contains_key(&page);
         if is_new {
             let copy = Some(COPIES.start + known * PAGE).filter(|copy| COPIES.contains(copy))?;
-            let contents = self.root.as_ref()?.contents().get(page as usize..)?.get(..PAGE as usize)?;
-            self.slice(&self.extra(copy, true)).write_slice(contents, 0).ok()?;
+            self.slice(&self.frame_of_image(page)?).copy_to_volatile_slice(self.slice(&self.extra(copy, true)));
             self.copies.insert(page, copy);
         }
-        Some((NonNull::new(self.extra(self.copies[&page] + offset % PAGE, true).host)?, is_new))
+        Some((NonNull::new(self.extra(self.copies[&page] + address % PAGE, true).host)?, is_new))
     }
 }

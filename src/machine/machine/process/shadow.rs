@@ -168,7 +168,7 @@ impl Region {
             bytes,
             rights.into(),
             flags as u64,
-            source as u64,
+            source.descriptor().into(),
             offset,
         ]);
         self.set_rights(run.clone(), rights);

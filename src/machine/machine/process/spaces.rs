@@ -172,10 +172,10 @@ impl Spaces {
         MmapRegion::from_file(FileOffset::from_arc(self.extra.clone(), offset), bytes).ok()
     }
 
-    /// Where this process can change a byte of the root image for this guest. The guest must not run.
-    pub fn writable_in_root_image(&self, offset: u64) -> Option<NonNull<u8>> {
+    /// Where this process can change a byte of an image for this guest. The guest must not run.
+    pub fn writable_in_image(&self, address: u64) -> Option<NonNull<u8>> {
         let mut state = self.lock();
-        let (byte, is_new) = state.memory.copy_of_root_image(offset)?;
+        let (byte, is_new) = state.memory.copy_of_image(address)?;
         if is_new {
             state.clear();
         }

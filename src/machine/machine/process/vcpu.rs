@@ -13,13 +13,14 @@ use super::interpreter::{
     Accesses, BREAKPOINT, Cause, DEBUG, Decoded, Exception, GENERAL_PROTECTION, Interpreter, PAGE_FAULT, Stop,
 };
 use super::paging::{self, AddressSpace, Intent, Refusal};
-use super::physical::Physical;
+use super::physical::{Physical, Source};
 use super::placement::Placement;
 use super::registers::{CR0_PAGING, Flush, RSP, Registers, flags, is_canonical};
 use super::shadow::Shadow;
 use super::spaces::{Spaces, State};
 use super::stub::layout::{MAPPABLE, OWN, SLOTS};
 use super::stub::{Outcome, Stubs, Trap};
+use crate::machine::devices::images::Attachment;
 use crate::machine::ram::Ram;
 use crate::machine::root_image::RootImage;
 use crate::machine::safepoint::PAGE;
@@ -359,6 +360,27 @@ impl Processor for ProcessVcpu {
             End::Stop(Stop::Protected) => Err(ProcessError::WritesWatched(self.registers.rip).into()),
             End::Stop(Stop::Unknown) => Err(ProcessError::UnknownInstruction(self.registers.rip).into()),
         }
+    }
+
+    fn attach(&mut self, attachment: Attachment, image: &Arc<RootImage>) -> Result<(), KvmError> {
+        let source = Source::Attached(attachment.slot);
+        self.stubs.set_image(source, Some(image))?;
+        self.spaces.lock().memory.add_image(source, attachment.start, image.clone());
+        Ok(())
+    }
+
+    fn detach(&mut self, slot: u8) -> Result<(), KvmError> {
+        let calls: Vec<_> = {
+            let mut state = self.spaces.lock();
+            state.clear();
+            state.memory.remove_image(Source::Attached(slot));
+            state.shadows.iter_mut().map(|shadow| std::mem::take(&mut shadow.calls)).collect()
+        };
+        // A stub whose process has ended may never run again, and would keep the image's file.
+        for (stub, calls) in calls.iter().enumerate() {
+            self.stubs.call(stub, calls, false)?.map_err(|error| failed("unmapping an image")(error.into()))?;
+        }
+        Ok(self.stubs.set_image(Source::Attached(slot), None)?)
     }
 
     fn is_memory_fault(&mut self, _: &KvmError) -> bool {

@@ -46,6 +46,7 @@ impl Machine {
     /// Resets the machine to its boot. This counts as one exit, so it has an execution point of its own.
     pub(super) fn reset(&mut self) -> Result<(), Halt> {
         self.clear_traps().map_err(failed("remove breakpoints"))?;
+        self.detach_all()?;
         // Reset the processor first: completing its last access may still write to memory, which is cleared below.
         self.vcpu.set_state(&self.power_on_state).map_err(failed("reset the processor"))?;
         self.access = Access::None;

@@ -1,8 +1,12 @@
 //! What a back end does for a [`Vcpu`](super::Vcpu). Registers have KVM's structures on every back end.
 
+use std::sync::Arc;
+
 use kvm_bindings::{kvm_debugregs, kvm_regs, kvm_sregs, kvm_vcpu_events, kvm_xsave};
 
 use super::{Exit, KvmError};
+use crate::machine::devices::images::Attachment;
+use crate::machine::root_image::RootImage;
 
 /// The MSRs that a guest may use, in ranges of (first, count). Any other MSR, above all the time-stamp counter, causes
 /// a general protection fault.
@@ -26,6 +30,13 @@ pub(in crate::machine) trait Processor: Send + Sync {
     /// The last exit again, or the access that has kept [`complete_access`](Self::complete_access) from succeeding.
     fn last_exit(&mut self) -> Result<Exit<'_>, KvmError>;
     fn set_new_code(&mut self, has_new_code: bool);
+    /// Only for a back end whose processor maps the memory itself.
+    fn attach(&mut self, _attachment: Attachment, _image: &Arc<RootImage>) -> Result<(), KvmError> {
+        Ok(())
+    }
+    fn detach(&mut self, _slot: u8) -> Result<(), KvmError> {
+        Ok(())
+    }
 
     fn accepts_interrupt(&mut self) -> bool;
     fn interrupts_on(&mut self) -> bool;

@@ -82,8 +82,8 @@ impl Traps {
 
 /// Exchanges a byte of guest memory.
 fn exchange(address: usize, byte: u8) -> u8 {
-    // SAFETY: the address comes from `Vcpu::writable`, and guest memory and root image are mapped as long as the vCPU
-    // exists. Nothing has a reference to these bytes, and the guest does not run.
+    // SAFETY: the address comes from `Vcpu::writable`, and guest memory and images are mapped as long as there are
+    // traps. Nothing has a reference to these bytes, and the guest does not run.
     unsafe { AtomicU8::from_ptr(address as *mut u8) }.swap(byte, SeqCst)
 }
 

@@ -1,6 +1,5 @@
 //! Guest memory at virtual addresses, as the running program sees it.
 
-use lockstep_abi::root_image;
 use std::ptr::NonNull;
 use vm_memory::GuestAddress;
 
@@ -42,17 +41,13 @@ impl Vcpu {
         read
     }
 
-    /// Reads bytes of one page of RAM or of the root image. Returns false if there is none.
+    /// Reads bytes of one page of RAM or of an image. Returns false if there is none.
     pub(in crate::machine) fn read_physical(&self, address: u64, bytes: &mut [u8]) -> bool {
-        let in_image = address.checked_sub(root_image::BASE).and_then(|offset| {
-            let offset = usize::try_from(offset).ok()?;
-            self.vm.root.as_ref()?.contents().get(offset..offset.checked_add(bytes.len())?)
-        });
-        match in_image {
-            Some(contents) => bytes.copy_from_slice(contents),
-            None => return self.vm.ram.read(GuestAddress(address), bytes),
-        }
-        true
+        self.vm.ram.read(GuestAddress(address), bytes)
+            || self.vm.image_at(address).is_some_and(|(image, offset)| {
+                let contents = image.contents()[offset as usize..].get(..bytes.len());
+                contents.map(|contents| bytes.copy_from_slice(contents)).is_some()
+            })
     }
 
     /// The entry that maps a virtual address in the address space with this top page table, and the size of its page. A
@@ -94,7 +89,7 @@ impl Vcpu {
         Ok(self.physical(address).is_some() && !self.is_data(self.processor.sregs()?.cr3, address))
     }
 
-    /// Where this process can write the byte at a virtual address. In the root image, only this guest sees the
+    /// Where this process can write the byte at a virtual address. In an image, only this guest sees the
     /// change.
     pub(super) fn writable(&self, address: u64) -> Option<NonNull<u8>> {
         let physical = self.physical(address)?;
@@ -102,7 +97,7 @@ impl Vcpu {
             Some(pages) => {
                 NonNull::new(self.vm.ram.host_address(pages.start)?.wrapping_add((physical % PAGE) as usize))
             }
-            None => self.vm.writable_in_root_image(physical.checked_sub(root_image::BASE)?),
+            None => self.vm.writable_in_image(physical),
         }
     }
 

@@ -1,7 +1,7 @@
 //! A virtual machine's memory as its back end maps it, for both kinds of machine.
 
 use std::ptr::NonNull;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use kvm_bindings::{KVM_MEM_LOG_DIRTY_PAGES, KVM_MEM_READONLY, kvm_userspace_memory_region};
 use kvm_ioctls::VmFd;
@@ -10,6 +10,7 @@ use nix::sys::mman::{ProtFlags, mprotect};
 use vm_memory::MmapRegion;
 
 use super::{KvmError, failed, kvm};
+use crate::machine::devices::images::{Attachment, Attachments};
 use crate::machine::process::{Opened, Spaces};
 use crate::machine::processors;
 use crate::machine::ram::Ram;
@@ -18,6 +19,8 @@ use crate::machine::safepoint::PAGE;
 
 /// KVM's memory slots for the low and the high RAM.
 const RAM_SLOTS: [u32; 2] = [0, 4];
+/// KVM's memory slot for the attached image in slot 0. The others follow.
+const FIRST_IMAGE_SLOT: u32 = 5;
 
 /// The part of a virtual machine that all threads may use.
 pub struct Vm {
@@ -29,7 +32,9 @@ pub struct Vm {
     /// In [`RAM_SLOTS`]. KVM uses it as long as the virtual machine exists.
     pub(super) ram: Ram,
     /// Slot 1, likewise.
-    pub(super) root: Option<Arc<RootImage>>,
+    root: Option<Arc<RootImage>>,
+    /// From [`FIRST_IMAGE_SLOT`] on, likewise.
+    attached: Mutex<Vec<(Attachment, Arc<RootImage>)>>,
 }
 
 enum Host {
@@ -40,19 +45,33 @@ enum Host {
 impl Vm {
     /// Gives the virtual machine `fd` this RAM, and no root image.
     pub(crate) fn new(fd: VmFd, ram: Ram) -> Result<Self, KvmError> {
-        let vm = Vm { host: Host::Kvm(fd), keeps_log: false, has_nested_paging: false, ram, root: None };
+        let vm = Vm {
+            host: Host::Kvm(fd),
+            keeps_log: false,
+            has_nested_paging: false,
+            ram,
+            root: None,
+            attached: Mutex::default(),
+        };
         vm.log_written_pages(false).map(|()| vm)
     }
 
     /// KVM gets the RAM at the first call of [`log_written_pages`](Self::log_written_pages).
     pub(super) fn in_kvm(fd: VmFd, ram: Ram, root: Option<Arc<RootImage>>) -> Result<Self, KvmError> {
         let (keeps_log, has_nested_paging) = (kvm::keep_dirty_log(&fd), processors::has_nested_paging());
-        let vm = Vm { host: Host::Kvm(fd), keeps_log, has_nested_paging, ram, root };
+        let vm = Vm { host: Host::Kvm(fd), keeps_log, has_nested_paging, ram, root, attached: Mutex::default() };
         vm.map_root_image(true).map(|()| vm)
     }
 
     pub(super) fn in_processes(spaces: Arc<Spaces>, ram: Ram, root: Option<Arc<RootImage>>) -> Self {
-        Vm { host: Host::Process(spaces), keeps_log: false, has_nested_paging: false, ram, root }
+        Vm {
+            host: Host::Process(spaces),
+            keeps_log: false,
+            has_nested_paging: false,
+            ram,
+            root,
+            attached: Mutex::default(),
+        }
     }
 
     /// # Panics
@@ -86,16 +105,59 @@ impl Vm {
 
     /// Gives the guest its root image, if it has one, or takes it away.
     fn map_root_image(&self, is_mapped: bool) -> Result<(), KvmError> {
-        let Some(root) = &self.root else { return Ok(()) };
+        self.root.as_ref().map_or(Ok(()), |root| self.map_image(1, root_image::BASE, root, is_mapped))
+    }
+
+    /// Sets or deletes the memory slot of an image. `self` must keep the image while it is mapped.
+    fn map_image(&self, slot: u32, start: u64, image: &RootImage, is_mapped: bool) -> Result<(), KvmError> {
         let region = kvm_userspace_memory_region {
-            slot: 1,
+            slot,
             flags: KVM_MEM_READONLY,
-            guest_phys_addr: root_image::BASE,
-            memory_size: if is_mapped { root.id().bytes } else { 0 },
-            userspace_addr: root.address(),
+            guest_phys_addr: start,
+            memory_size: if is_mapped { image.id().bytes } else { 0 },
+            userspace_addr: image.address(),
         };
         // SAFETY: the region is empty or the whole mapping of the image, which `self` keeps alive.
         unsafe { self.fd().set_user_memory_region(region) }.map_err(failed("KVM_SET_USER_MEMORY_REGION"))
+    }
+
+    fn attached(&self) -> MutexGuard<'_, Vec<(Attachment, Arc<RootImage>)>> {
+        // A panic elsewhere cannot leave a partial entry.
+        self.attached.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The attached images that are mapped now.
+    pub(in crate::machine) fn attachments(&self) -> Attachments {
+        let mut all = Attachments::default();
+        self.attached().iter().for_each(|(attachment, _)| all.insert(*attachment));
+        all
+    }
+
+    pub(super) fn attach(&self, attachment: Attachment, image: Arc<RootImage>) -> Result<(), KvmError> {
+        if let Host::Kvm(_) = self.host {
+            self.map_image(FIRST_IMAGE_SLOT + u32::from(attachment.slot), attachment.start, &image, true)?;
+        }
+        self.attached().push((attachment, image));
+        Ok(())
+    }
+
+    pub(super) fn detach(&self, slot: u8) -> Result<(), KvmError> {
+        let found = self.attached().iter().find(|(attachment, _)| attachment.slot == slot).cloned();
+        if let (Host::Kvm(_), Some((attachment, image))) = (&self.host, &found) {
+            self.map_image(FIRST_IMAGE_SLOT + u32::from(slot), attachment.start, image, false)?;
+        }
+        self.attached().retain(|(attachment, _)| attachment.slot != slot);
+        Ok(())
+    }
+
+    /// The image that has this guest-physical address, and the offset in it.
+    pub(super) fn image_at(&self, address: u64) -> Option<(Arc<RootImage>, u64)> {
+        let has_it = |start: u64, image: &Arc<RootImage>| {
+            let offset = address.checked_sub(start).filter(|offset| *offset < image.id().bytes)?;
+            Some((image.clone(), offset))
+        };
+        let in_root = self.root.as_ref().and_then(|root| has_it(root_image::BASE, root));
+        in_root.or_else(|| self.attached().iter().find_map(|(attachment, image)| has_it(attachment.start, image)))
     }
 
     /// Makes KVM forget its translations to the root image. Call it after the host has erased the guest's page tables:
@@ -205,11 +267,11 @@ impl Vm {
         Ok(memory)
     }
 
-    /// Where this process can change a byte of the root image, but not its file.
-    pub(super) fn writable_in_root_image(&self, offset: u64) -> Option<NonNull<u8>> {
+    /// Where this process can change a byte of an image, but not its file.
+    pub(super) fn writable_in_image(&self, address: u64) -> Option<NonNull<u8>> {
         match &self.host {
-            Host::Kvm(_) => self.root.as_ref()?.writable(offset),
-            Host::Process(spaces) => spaces.writable_in_root_image(offset),
+            Host::Kvm(_) => self.image_at(address).and_then(|(image, offset)| image.writable(offset)),
+            Host::Process(spaces) => spaces.writable_in_image(address),
         }
     }
 }

@@ -65,7 +65,7 @@ std::arch::global_asm!(
     highest = const MAPPABLE.end,
     slot_bytes = const SLOT_BYTES,
     filter = const FILTER,
-    extra_file = const Source::Extra as u32,
+    extra_file = const Source::Extra.descriptor(),
     turn = const offset_of!(Mailbox, turn),
     signal = const offset_of!(Mailbox, signal),
     context = const offset_of!(Mailbox, context),

@@ -66,7 +66,7 @@ pub fn receive(socket: RawFd) -> nix::Result<Message> {
     Ok(Message { value, files: rights.files.map(|file| (file >= 0).then(|| unsafe { OwnedFd::from_raw_fd(file) })) })
 }
 
-/// Sends a number with the one call that a vCPU's thread may use.
+/// Sends a number without files.
 pub fn send_number(socket: RawFd, value: i64) -> nix::Result<()> {
     // SAFETY: reads these eight bytes.
     whole(|| unsafe { libc::send(socket, (&raw const value).cast(), size_of::<i64>(), libc::MSG_NOSIGNAL) })

@@ -22,6 +22,7 @@ use nix::unistd::Pid;
 use vm_memory::{ByteValued, Bytes, FileOffset, MmapRegion, VolatileMemory, VolatileSlice};
 
 use super::error::{ProcessError, failed};
+use super::physical::Source;
 use super::registers::{Registers, flags, is_canonical, xsave};
 use crate::machine::ram::Ram;
 use crate::machine::root_image::RootImage;
@@ -141,6 +142,12 @@ impl Stubs {
     /// The file of `Source::Extra`, and its mapping.
     pub fn extra(&self) -> (Arc<File>, Arc<MmapRegion>) {
         (self.extra_file.clone(), self.extra.clone())
+    }
+
+    /// Opens an image in all stubs, or closes it.
+    pub fn set_image(&self, source: Source, image: Option<&RootImage>) -> Result<(), ProcessError> {
+        let set = || self.parent.set_file(source.descriptor(), image.map(executable).transpose()?.as_ref());
+        set().map_err(failed("sharing an attached image"))
     }
 
     pub fn process(&self, stub: usize) -> Pid {
@@ -288,8 +295,16 @@ impl Stubs {
 
     /// Has a stub make these calls, and then run ring 3 until it traps.
     pub fn run(&mut self, stub: usize, calls: &[Call], registers: &mut Registers) -> Result<Outcome, ProcessError> {
-        self.account.begin_turn(stub);
         self.put_registers(stub, registers)?;
+        match self.call(stub, calls, true)? {
+            Ok(()) => self.take_registers(stub, registers),
+            Err(error) => Ok(Outcome::CallFailed(error)),
+        }
+    }
+
+    /// Has a stub make these calls, up to one that fails. If it `resumes`, it then runs ring 3 until that traps.
+    pub fn call(&mut self, stub: usize, calls: &[Call], resumes: bool) -> Result<nix::Result<()>, ProcessError> {
+        self.account.begin_turn(stub);
         let batches = calls.len().div_ceil(MOST_CALLS).max(1);
         for batch in 0..batches {
             let calls = &calls[batch * MOST_CALLS..calls.len().min((batch + 1) * MOST_CALLS)];
@@ -297,15 +312,15 @@ impl Stubs {
                 self.set(stub, offset_of!(Mailbox, calls) + index * size_of::<Call>(), *call);
             }
             self.set(stub, offset_of!(Mailbox, call_count), calls.len() as u64);
-            self.set(stub, offset_of!(Mailbox, resumes), u64::from(batch + 1 == batches));
+            self.set(stub, offset_of!(Mailbox, resumes), u64::from(resumes && batch + 1 == batches));
             self.turn(stub).store(1, SeqCst);
             self.futex(stub, libc::FUTEX_WAKE, 1)
                 .map_err(|error| failed("waking a process of the guest")(error.into()))?;
             self.wait(stub)?;
             if let error @ 1.. = self.get::<u64>(stub, offset_of!(Mailbox, error)) {
-                return Ok(Outcome::CallFailed(Errno::from_raw(error as i32)));
+                return Ok(Err(Errno::from_raw(error as i32)));
             }
         }
-        self.take_registers(stub, registers)
+        Ok(Ok(()))
     }
 }

@@ -1,7 +1,7 @@
 //! Turns a new process into a stub.
 //!
-//! A guest can take control of its stubs, so these limits are the boundary. A stub has three open files, all with memory
-//! of its own guest, and can only map them, trap `cpuid`, wait for the hypervisor, and return from a signal.
+//! A guest can take control of its stubs, so these limits are the boundary. A stub's files have only memory and images
+//! of its own guest. It can only map them, trap `cpuid`, wait for the hypervisor, and return from a signal.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

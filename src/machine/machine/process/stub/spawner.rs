@@ -3,12 +3,15 @@
 //! A hypervisor has one *spawner*. That starts a *parent* for each machine, and the parent starts the machine's stubs.
 //! Spawner and parents end when their socket to the hypervisor closes, and stubs end with their parent. All are forks of
 //! a process that may have several threads, so they allocate nothing and take no lock.
+//!
+//! A parent shares its table of descriptors with its stubs. So it can give them an attached image, although they have no
+//! call that receives or closes a file. They have none that uses its socket either.
 
 use std::ffi::{CStr, c_int, c_void};
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::sync::{Mutex, PoisonError};
 
 use nix::errno::Errno;
@@ -69,6 +72,12 @@ impl Parent {
         Ok(Pid::from_raw(answered(receive_number(self.0.as_raw_fd())?)? as i32))
     }
 
+    /// Opens a file under this descriptor in all stubs, or closes the one that has it.
+    pub(crate) fn set_file(&self, descriptor: u32, file: Option<&File>) -> io::Result<()> {
+        send(self.0.as_raw_fd(), -i64::from(descriptor), file.map(AsRawFd::as_raw_fd).as_slice())?;
+        Ok(answered(receive_number(self.0.as_raw_fd())?).map(drop)?)
+    }
+
     /// If the stubs have ended: the status of the first one, as a shell shows it.
     pub fn end(&self) -> Option<u64> {
         let has_ended = poll(&mut [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(1);
@@ -121,10 +130,10 @@ fn exit(status: c_int) -> ! {
     unsafe { libc::_exit(status) }
 }
 
-/// A fork without the C library's handlers. `None`: this is the child.
-fn fork() -> nix::Result<Option<Pid>> {
+/// A fork without the C library's handlers, with these flags of `clone`. `None`: this is the child.
+fn fork(flags: c_int) -> nix::Result<Option<Pid>> {
     // SAFETY: the process has one thread.
-    let child = Errno::result(unsafe { libc::syscall(libc::SYS_clone, libc::SIGCHLD, 0, 0, 0, 0) })?;
+    let child = Errno::result(unsafe { libc::syscall(libc::SYS_clone, flags | libc::SIGCHLD, 0, 0, 0, 0) })?;
     Ok((child != 0).then(|| Pid::from_raw(child as i32)))
 }
 
@@ -194,7 +203,7 @@ extern "C" fn run_spawner(inheritance: *mut c_void) -> c_int {
     let mut sent = send_number(SOCKET, answer(detach(inheritance).map(|()| 0)));
     while let Ok(Message { value, files }) = sent.and_then(|()| receive(SOCKET)) {
         sent = match files {
-            [Some(ram), Some(root_image), Some(extra), Some(socket)] => match fork() {
+            [Some(ram), Some(root_image), Some(extra), Some(socket)] => match fork(0) {
                 Ok(None) => run_parent([&ram, &root_image, &extra, &socket].map(AsRawFd::as_raw_fd), &inheritance.code),
                 forked => send(SOCKET, answer(forked.map(|_| 0)), &[]),
             },
@@ -220,21 +229,35 @@ extern "C" fn on_end_of_stub(_: c_int, info: *mut libc::siginfo_t, _: *mut c_voi
 fn run_parent(files: [RawFd; FILES], code: &CodePage) -> ! {
     let (parent, ends) = (unistd::getpid(), SigSet::from(Signal::SIGCHLD));
     let mut ready = keep_only(files, 0).and_then(|()| on_child(SigHandler::SigAction(on_end_of_stub)));
-    while let Ok(slot) = ready.and_then(|()| ends.thread_unblock()).and_then(|()| receive_number(SOCKET)) {
-        // The answer comes before the news of that stub's end.
-        ready = ends.thread_block().and_then(|()| match fork() {
-            Ok(None) => run_stub(parent, slot as usize, code),
-            forked => send_number(SOCKET, answer(forked.map(|child| child.map_or(0, |child| child.as_raw().into())))),
+    while let Ok(message) = ready.and_then(|()| ends.thread_unblock()).and_then(|()| receive(SOCKET)) {
+        let Message { value, files: [file, ..] } = message;
+        // The answer comes before the news of a stub's end.
+        ready = ends.thread_block().and_then(|()| {
+            let result = match usize::try_from(value) {
+                Ok(slot) => {
+                    fork(libc::CLONE_FILES).map(|it| it.unwrap_or_else(|| run_stub(parent, slot, code)).as_raw())
+                }
+                Err(_) => set_file(-value as RawFd, file),
+            };
+            send_number(SOCKET, answer(result.map(i64::from)))
         });
     }
     exit(0)
 }
 
+fn set_file(descriptor: RawFd, file: Option<OwnedFd>) -> nix::Result<c_int> {
+    // SAFETY: no value of this process owns such a descriptor.
+    Errno::result(unsafe {
+        match file {
+            Some(file) => libc::dup2(file.as_raw_fd(), descriptor),
+            None => libc::close(descriptor),
+        }
+    })
+}
+
 fn run_stub(parent: Pid, slot: usize, code: &CodePage) -> ! {
     let result = prctl::set_pdeathsig(Signal::SIGKILL).and_then(|()| {
         prctl::set_name(c"lockstep-stub")?;
-        // SAFETY: nothing uses the socket in this process.
-        drop(unsafe { OwnedFd::from_raw_fd(SOCKET) });
         match unistd::getppid() == parent {
             // SAFETY: it is a fork of a parent, which has no `rseq` area and blocks all signals here.
             true => unsafe { sandbox::become_stub(code, slot) },
