@@ -27,7 +27,7 @@ const MOST_LAYERS: usize = 256;
 const OPAQUE: &[u8] = b".wh..wh..opq";
 
 /// What the archives of one image may still take. A few compressed bytes could otherwise fill the disk or the memory.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, bincode::Encode, bincode::Decode)]
 pub(crate) struct Budget {
     /// Uncompressed bytes.
     bytes: u64,
@@ -40,7 +40,11 @@ pub(crate) struct Budget {
 impl Budget {
     pub(crate) const FULL: Budget = Budget { bytes: 32 << 30, files: 2_000_000, names: 512 << 20 };
 
-    fn spend(&mut self, spent: Budget) -> Result<(), ArchiveError> {
+    pub(crate) fn spent_since(self, before: Budget) -> Budget {
+        Budget { bytes: before.bytes - self.bytes, files: before.files - self.files, names: before.names - self.names }
+    }
+
+    pub(crate) fn spend(&mut self, spent: Budget) -> Result<(), ArchiveError> {
         let over = |limit: String| {
             let text = format!("the image has more than {limit}, which is lockstep's limit");
             ArchiveError::Read(io::Error::new(io::ErrorKind::FileTooLarge, text))
@@ -151,7 +155,8 @@ impl<'a> Plain<'a> {
 }
 
 /// An archive's entry for a path.
-enum Entry {
+#[derive(Clone)]
+pub(crate) enum Entry {
     Node(Node, Extended),
     /// Another name for the file at this path.
     HardLink(PathBuf),
@@ -171,13 +176,32 @@ pub(crate) fn unpack_within(
     scratch: &Path,
     budget: &mut Budget,
 ) -> Result<(), ArchiveError> {
+    apply(tree, list(data, is_layer, scratch, budget)?, is_layer, budget)
+}
+
+/// The entries of an archive, in their order.
+pub(crate) fn list(
+    data: &Data,
+    is_layer: bool,
+    scratch: &Path,
+    budget: &mut Budget,
+) -> Result<Vec<(PathBuf, Entry)>, ArchiveError> {
     let mut archive = Plain::of(data, scratch, budget)?;
     archive.reach(0, budget)?;
     if is_layer && archive.length == 0 {
-        return Ok(());
+        return Ok(Vec::new());
     }
     let entries = read(&mut archive, budget)?;
-    archive.finish(budget)?;
+    archive.finish(budget).map(|()| entries)
+}
+
+/// Puts the entries of an archive into `tree`.
+pub(crate) fn apply(
+    tree: &mut Tree,
+    entries: Vec<(PathBuf, Entry)>,
+    is_layer: bool,
+    budget: &mut Budget,
+) -> Result<(), ArchiveError> {
     // A layer only removes files of lower layers, never its own, regardless of the order in the archive.
     let (hidden, entries): (Vec<_>, Vec<_>) =
         entries.into_iter().partition(|(path, _)| is_layer && name(path).starts_with(b".wh."));

@@ -51,7 +51,7 @@ pub fn open<T>(tree: &Tree, open: impl Fn(&Path) -> anyhow::Result<T>) -> anyhow
     let path = directory.join(format!("{:032x}.img", key(tree, rewriter)?));
     // The modification time is the time of the last use.
     let now = TimeSpec::UTIME_NOW;
-    if utimensat(AT_FDCWD, &path, &now, &now, UtimensatFlags::FollowSymlink).is_ok() {
+    if digest::keeping(&path, || utimensat(AT_FDCWD, &path, &now, &now, UtimensatFlags::FollowSymlink)).is_ok() {
         // Releases up to 0.7 have recorded none.
         digest::record(&path);
         match open(&path) {
@@ -61,7 +61,8 @@ pub fn open<T>(tree: &Tree, open: impl Fn(&Path) -> anyhow::Result<T>) -> anyhow
     }
     let file = write_beside(tree, &path, rewrites)?;
     digest::record(file.path());
-    file.persist(&path).with_context(|| cannot_write(&path))?;
+    let unfinished = file.path().to_owned();
+    digest::keeping(&unfinished, || file.persist(&path)).with_context(|| cannot_write(&path))?;
     tidy(&directory, |other| other == path);
     open(&path).map(|opened| (path, true, opened))
 }
@@ -81,10 +82,12 @@ fn write_beside(tree: &Tree, out: &Path, rewrites: bool) -> anyhow::Result<Named
     let cannot = || cannot_write(out);
     // The umask limits the permissions, as for other files.
     let permissions = fs::Permissions::from_mode(0o666);
-    let mut file = tempfile::Builder::new().permissions(permissions).tempfile_in(place).with_context(cannot)?;
-    let places = erofs::write_and_locate(tree, file.as_file_mut()).with_context(cannot)?;
+    let file = tempfile::Builder::new().permissions(permissions).tempfile_in(place).with_context(cannot)?;
+    let places = erofs::write_file(tree, file.as_file()).with_context(cannot)?;
     if rewrites {
-        rewritten::append(file.as_file_mut(), places).with_context(cannot)?;
+        let cached = directory().map(|cache| by_last_use(&cache)).unwrap_or_default();
+        let earlier = Vec::from_iter(cached.into_iter().rev().map(|(path, _)| path));
+        rewritten::append(file.as_file(), places.files, &earlier).with_context(cannot)?;
     }
     Ok(file)
 }
@@ -137,18 +140,24 @@ fn key(tree: &Tree, rewriter: &str) -> io::Result<u128> {
     Ok(key.digest128())
 }
 
+/// The images in a directory with their sizes. The one that was used last is last.
+fn by_last_use(directory: &Path) -> Vec<(PathBuf, u64)> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let images = entries.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|e| e == "img"));
+    let with_time =
+        |path: PathBuf| fs::metadata(&path).ok().map(|found| (found.mtime(), found.mtime_nsec(), path, found.len()));
+    let mut images: Vec<_> = images.filter_map(with_time).collect();
+    images.sort();
+    images.into_iter().map(|(.., path, bytes)| (path, bytes)).collect()
+}
+
 /// Deletes the images that were not used for the longest time, if those that are not kept have too many bytes. Ignores
 /// errors.
 pub(crate) fn tidy(directory: &Path, is_kept: impl Fn(&Path) -> bool) {
-    let Ok(entries) = fs::read_dir(directory) else { return };
-    let images =
-        entries.flatten().map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|e| e == "img"));
-    let with_time =
-        |path: PathBuf| fs::metadata(&path).ok().map(|found| (found.mtime(), found.mtime_nsec(), path, found.len()));
-    let mut images: Vec<_> = images.filter(|path| !is_kept(path)).filter_map(with_time).collect();
-    images.sort();
-    let mut total: u64 = images.iter().map(|(.., bytes)| bytes).sum();
-    for (.., path, bytes) in images {
+    let mut images = by_last_use(directory);
+    images.retain(|(path, _)| !is_kept(path));
+    let mut total: u64 = images.iter().map(|(_, bytes)| bytes).sum();
+    for (path, bytes) in images {
         if total > MOST_BYTES && fs::remove_file(&path).is_ok() {
             total -= bytes;
         }

@@ -9,7 +9,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::archive::{self, Budget};
-use super::oci::{Content, Descriptor, LARGEST_DOCUMENT, MOST_INDEXES, Manifest, printable};
+use super::layers::Unpacker;
+use super::oci::{Content, Descriptor, Digest, LARGEST_DOCUMENT, MOST_INDEXES, Manifest, printable};
 use super::tree::{Data, Kind, Node, Tree};
 
 /// The file in a root image that contains the container's configuration.
@@ -146,11 +147,21 @@ pub struct Incomplete(String);
 
 /// The files in a container image. `None`: `files` are not a container image.
 pub fn unpack(files: &Tree, scratch: &Path) -> anyhow::Result<Option<Tree>> {
+    unpack_with(files, scratch, None)
+}
+
+/// Like [`unpack`]. An `unpacker` skips the layers that it knows by their names, so these must be an engine's.
+pub fn unpack_with(files: &Tree, scratch: &Path, unpacker: Option<&mut Unpacker>) -> anyhow::Result<Option<Tree>> {
     let Some(container) = container(files)? else { return Ok(None) };
     let settings = Settings::parse(data(files, &container.config).ok_or(Incomplete("configuration".into()))?)?;
     let layer = |path: &String| data(files, path).cloned().ok_or_else(|| Incomplete(format!("layer {path}")));
     let layers: Vec<Data> = container.layers.iter().map(layer).collect::<Result<_, _>>()?;
-    assemble(&settings, &layers, scratch).map(Some)
+    let digest = |path: &String| Digest::try_from(path.strip_prefix("blobs/")?.replacen('/', ":", 1)).ok();
+    match unpacker.zip(container.layers.iter().map(digest).collect::<Option<Vec<_>>>()) {
+        Some((unpacker, digests)) => configure(unpacker.stack(&digests, |index| Ok(layers[index].clone()))?, &settings),
+        None => assemble(&settings, &layers, scratch),
+    }
+    .map(Some)
 }
 
 /// The files in the output of `docker export` for a container that has never run. `config` has its `Cmd`, `Env` and so on.
@@ -162,13 +173,18 @@ pub fn exported(archive: Data, config: serde_json::Value, scratch: &Path) -> any
 }
 
 /// The files of these layers, one on the other, with the configuration.
-pub(crate) fn assemble(settings: &Settings, layers: &[Data], scratch: &Path) -> anyhow::Result<Tree> {
+fn assemble(settings: &Settings, layers: &[Data], scratch: &Path) -> anyhow::Result<Tree> {
     archive::check_layers(layers.len(), 0)?;
     let (mut tree, mut budget) = (Tree::default(), Budget::FULL);
     for (number, layer) in (1..).zip(layers) {
         archive::unpack_within(&mut tree, layer, true, scratch, &mut budget)
             .with_context(|| format!("layer {number} of {}", layers.len()))?;
     }
+    configure(tree, settings)
+}
+
+/// Adds the configuration to the files of an image's layers.
+pub(crate) fn configure(mut tree: Tree, settings: &Settings) -> anyhow::Result<Tree> {
     // Container engines create this file when they start a container.
     let hosts = Path::new("/etc/hosts");
     if tree.resolve(hosts).is_none_or(|id| matches!(&tree.node(id).kind, Kind::File(Data::Part { length: 0, .. }))) {

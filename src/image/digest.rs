@@ -1,8 +1,14 @@
 //! Computes the digest of an image's file, and records it in an extended attribute of that file.
 
+#![allow(clippy::disallowed_methods, reason = "the time only decides whether a file is read again")]
+
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
 
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 use rustix::io::Errno;
@@ -11,8 +17,64 @@ use xxhash_rust::xxh3::Xxh3;
 use super::tree::naming;
 
 /// The size of the buffers in which images are read.
-const CHUNK: usize = 1 << 20;
+const CHUNK: usize = 256 << 10;
 const ATTRIBUTE: &str = "user.lockstep.digest";
+
+/// How long a digest is [remembered](remember_digests). A disk can damage a file without changing its times.
+const REMEMBERED_FOR: Duration = Duration::from_secs(30);
+/// A smaller file is read so fast that it could change afterwards, within the same tick of its times.
+const LEAST_REMEMBERED_BYTES: u64 = 1 << 20;
+
+/// A file's device, inode and size, and the time of its last change.
+type Version = (u64, u64, u64, i64, i64);
+/// Digests, with the times at which they were computed.
+type Remembered = BTreeMap<Version, (u128, Instant)>;
+
+static REMEMBERED: OnceLock<Mutex<Remembered>> = OnceLock::new();
+
+/// Lets this process compute the digest of an unchanged file only once in 30 seconds. That is for a command, whose steps
+/// open the same images many times. Agents and replicas must not call it: they read an image to find damage.
+pub fn remember_digests() {
+    REMEMBERED.get_or_init(Mutex::default);
+}
+
+fn remembered() -> Option<MutexGuard<'static, Remembered>> {
+    let mut all = REMEMBERED.get()?.lock().unwrap_or_else(PoisonError::into_inner);
+    all.retain(|_, (_, computed)| computed.elapsed() < REMEMBERED_FOR);
+    Some(all)
+}
+
+fn version(file: &File) -> Option<Version> {
+    let found = file.metadata().ok().filter(|found| found.len() >= LEAST_REMEMBERED_BYTES)?;
+    Some((found.dev(), found.ino(), found.len(), found.ctime(), found.ctime_nsec()))
+}
+
+/// The digest of a file, from `compute` unless it is [remembered](remember_digests).
+pub fn digest_of(file: &File, compute: impl FnOnce() -> io::Result<u128>) -> io::Result<u128> {
+    let version = version(file);
+    if let Some((digest, _)) = version.and_then(|version| remembered()?.get(&version).copied()) {
+        return Ok(digest);
+    }
+    tracing::debug!(bytes = file.metadata()?.len(), "computes the digest of an image");
+    let digest = compute()?;
+    if let Some((version, mut all)) = version.zip(remembered()) {
+        all.insert(version, (digest, Instant::now()));
+    }
+    Ok(digest)
+}
+
+/// Changes the name, times or attributes of a file, without forgetting its digest.
+pub(crate) fn keeping<T>(path: &Path, change: impl FnOnce() -> T) -> T {
+    let file = REMEMBERED.get().and_then(|_| File::open(path).ok());
+    let current = || version(file.as_ref()?);
+    let (before, result) = (current(), change());
+    if let Some(((before, after), mut all)) = before.zip(current()).zip(remembered())
+        && let Some(known) = all.remove(&before)
+    {
+        all.insert(after, known);
+    }
+    result
+}
 
 pub(crate) fn open(path: &Path) -> io::Result<BufReader<File>> {
     Ok(BufReader::with_capacity(CHUNK, File::open(path)?))
@@ -21,14 +83,17 @@ pub(crate) fn open(path: &Path) -> io::Result<BufReader<File>> {
 /// Reads a whole file. Returns its length and its digest.
 pub(crate) fn compute(path: &Path) -> io::Result<(u64, u128)> {
     let read = || {
-        let (mut file, mut hash, mut bytes) = (open(path)?, Xxh3::new(), 0);
-        while let chunk @ [_, ..] = file.fill_buf()? {
-            let length = chunk.len();
-            hash.update(chunk);
-            file.consume(length);
-            bytes += length as u64;
-        }
-        Ok((bytes, hash.digest128()))
+        let file = File::open(path)?;
+        let hash = || {
+            let (mut file, mut hash) = (BufReader::with_capacity(CHUNK, &file), Xxh3::new());
+            while let chunk @ [_, ..] = file.fill_buf()? {
+                let length = chunk.len();
+                hash.update(chunk);
+                file.consume(length);
+            }
+            Ok(hash.digest128())
+        };
+        Ok((file.metadata()?.len(), digest_of(&file, hash)?))
     };
     read().map_err(|error| naming(path, error))
 }
@@ -43,7 +108,7 @@ pub(crate) fn record(path: &Path) {
     if recorded(path) == Err(Errno::NODATA)
         && let Ok((_, digest)) = compute(path)
     {
-        let _ = setxattr(path, ATTRIBUTE, &digest.to_be_bytes(), XattrFlags::CREATE);
+        let _ = keeping(path, || setxattr(path, ATTRIBUTE, &digest.to_be_bytes(), XattrFlags::CREATE));
     }
 }
 

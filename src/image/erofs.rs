@@ -11,6 +11,7 @@ use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -19,14 +20,16 @@ use lockstep_abi::root_image::{MAGIC, SUPERBLOCK};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-use super::extended;
 use super::tree::{Data, Kind, MAX_NAME, MAX_PATH, Node, NodeId, ROOT, Tree};
+use super::{copy, extended};
 
 const BLOCK: u64 = 4096;
 /// The number of an inode is its offset in slots of this size.
 const SLOT: u64 = 32;
 /// Inodes begin at this block.
 const INODES_AT: u64 = 1;
+/// Linux copies a file of this size faster than this process does.
+const LARGE_FILE: u64 = 64 << 10;
 
 /// `erofs_super_block`, without the zeros at its end.
 #[derive(IntoBytes, FromBytes, Immutable, KnownLayout)]
@@ -79,11 +82,32 @@ struct DirectoryEntry {
 
 /// Writes the tree to `out`, in whole blocks.
 pub fn write(tree: &Tree, out: impl Write) -> io::Result<()> {
-    write_and_locate(tree, out).map(drop)
+    write_to(tree, out, None).map(drop)
 }
 
-/// The same. Returns the places of the regular files.
-pub(crate) fn write_and_locate(tree: &Tree, out: impl Write) -> io::Result<Vec<Range<u64>>> {
+/// Like [`write()`]. Large files share their blocks with the images that they are from, if the file system can.
+pub(crate) fn write_file(tree: &Tree, out: &File) -> io::Result<Places> {
+    write_to(tree, out, Some(out))
+}
+
+/// Where an image has the regular files of its tree.
+pub(crate) struct Places {
+    /// The bytes of each file, in ascending order.
+    pub files: Vec<Range<u64>>,
+    /// The first block of each [`Data::Part`].
+    parts: BTreeMap<(*const File, u64, u64), u64>,
+}
+
+impl Places {
+    /// The offset of this part of a file. `None`: the image does not have it.
+    pub(crate) fn of(&self, data: &Data) -> Option<u64> {
+        let Data::Part { file, offset, length } = data else { return None };
+        self.parts.get(&(Arc::as_ptr(file), *offset, *length)).map(|block| block * BLOCK)
+    }
+}
+
+/// `out_file` is `out`, if that is a file.
+fn write_to(tree: &Tree, out: impl Write, out_file: Option<&File>) -> io::Result<Places> {
     let mut out = BufWriter::with_capacity(1 << 20, out);
     let layout = Layout::of(tree)?;
     let count = layout.order.len() as u64;
@@ -173,16 +197,28 @@ pub(crate) fn write_and_locate(tree: &Tree, out: impl Write) -> io::Result<Vec<R
             Kind::Link(target) => out.write_all(target)?,
             Kind::File(data) => {
                 files.push(place * BLOCK..place * BLOCK + size);
-                let copied = io::copy(&mut data.open()?.1.take(size), &mut out)?;
-                if copied != size {
-                    return Err(io::Error::other("a file became shorter while it was read"));
+                if let (Data::Part { file, offset, length: LARGE_FILE.. }, Some(out_file)) = (data, out_file) {
+                    // Only whole blocks can be shared.
+                    let (length, end) = (size % BLOCK, offset + size - size % BLOCK);
+                    out.flush()?;
+                    copy::append(file, *offset..end, out_file)?;
+                    copy_data(&Data::Part { file: file.clone(), offset: end, length }, length, &mut out)?;
+                } else {
+                    copy_data(data, size, &mut out)?;
                 }
             }
             Kind::Special(..) => {}
         }
         pad(&mut out, size)?;
     }
-    out.flush().map(|()| files)
+    out.flush().map(|()| Places { files, parts })
+}
+
+fn copy_data(data: &Data, size: u64, out: &mut impl Write) -> io::Result<()> {
+    match io::copy(&mut data.open()?.1.take(size), out)? == size {
+        true => Ok(()),
+        false => Err(io::Error::other("a file became shorter while it was read")),
+    }
 }
 
 /// The extended attributes that follow a node's inode.
@@ -324,6 +360,13 @@ pub enum ReadError {
 pub fn file_system(contents: &[u8]) -> &[u8] {
     let blocks = part::<Superblock>(contents, SUPERBLOCK as u64).ok().map(|superblock| superblock.blocks.get());
     blocks.and_then(|blocks| contents.get(..blocks as usize * BLOCK as usize)).unwrap_or(contents)
+}
+
+/// Where the appendix of an image's file begins. `None`: the file has no superblock.
+pub(crate) fn file_system_bytes(image: &File) -> Option<u64> {
+    let mut superblock = [0; size_of::<Superblock>()];
+    image.read_exact_at(&mut superblock, SUPERBLOCK as u64).ok()?;
+    Some(u64::from(part::<Superblock>(&superblock, 0).ok()?.blocks.get()) * BLOCK)
 }
 
 /// Reads the files of an image. `contents` are the bytes of `file`.

@@ -8,9 +8,11 @@
 
 pub mod archive;
 pub mod bind;
+pub mod blocks;
 pub mod cache;
 mod compression;
 pub mod container;
+mod copy;
 mod digest;
 mod dpkg;
 pub mod erofs;
@@ -18,6 +20,7 @@ pub mod extended;
 pub mod host;
 mod in_use;
 pub mod integrity;
+pub mod layers;
 pub mod oci;
 pub mod program;
 pub mod reference;

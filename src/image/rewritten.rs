@@ -1,20 +1,29 @@
 //! Rewrites the large programs and libraries of a root image once, and appends the results to its file system.
 //! Otherwise a guest's kernel does that at each boot, while the program waits.
+//!
+//! A record depends only on its file's bytes. So a program that an earlier image has too gets a copy of that record.
 
-use std::collections::BTreeSet;
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::ops::{Range, RangeInclusive};
 use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 
 use lockstep_rewriter::stored::{self, Index};
 
 use super::tree::{Data, Kind, Tree};
+use super::{digest, erofs};
 
 /// The kernel rewrites a smaller file in a few milliseconds. A larger one would take too much memory here.
 const FILE_BYTES: RangeInclusive<u64> = 256 << 10..=1 << 30;
 /// With less in all, a boot would gain under a quarter of a second.
 const MIN_TOTAL_BYTES: u64 = 32 << 20;
+/// The most images that are searched for records.
+const MOST_EARLIER: usize = 64;
+/// The longest index of an earlier image that is read, in bytes.
+const MOST_INDEX_BYTES: u64 = 1 << 20;
 const ELF_MAGIC: [u8; 4] = *b"\x7fELF";
 
 /// The length of a file, if it would be rewritten.
@@ -34,18 +43,76 @@ pub fn is_worthwhile(tree: &Tree) -> bool {
     })
 }
 
+fn read(image: &File, place: &Range<u64>) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; (place.end - place.start) as usize];
+    image.read_exact_at(&mut bytes, place.start).map(|()| bytes)
+}
+
+/// Whether an image has these bytes at an offset.
+fn has_at(image: &File, start: u64, bytes: &[u8]) -> bool {
+    const CHUNK: usize = 64 << 10;
+    let mut buffer = vec![0; CHUNK];
+    bytes.chunks(CHUNK).zip((start..).step_by(CHUNK)).all(|(chunk, at)| {
+        let theirs = &mut buffer[..chunk.len()];
+        image.read_exact_at(theirs, at).is_ok() && theirs == chunk
+    })
+}
+
+/// An image with an appendix of this rewriter.
+struct Earlier<'a> {
+    path: &'a Path,
+    file: File,
+    /// By the lengths of programs: their offsets, and the places of their records.
+    programs: BTreeMap<u64, Vec<(u64, Range<u64>)>>,
+    is_intact: OnceCell<bool>,
+}
+
+impl<'a> Earlier<'a> {
+    /// Reads the [`Index`]: three numbers for each program, their length, and the version.
+    fn open(path: &'a Path) -> Option<Self> {
+        let file = File::open(path).ok()?;
+        let (appendix, end) = (erofs::file_system_bytes(&file)?, file.metadata().ok()?.len());
+        let trailer_at = end.checked_sub(8 + stored::VERSION.len() as u64)?;
+        let trailer = read(&file, &(trailer_at..end)).ok()?;
+        let length = u64::from_le_bytes(trailer.strip_suffix(stored::VERSION.as_bytes())?.try_into().ok()?);
+        let index_at = trailer_at.checked_sub(length).filter(|_| length <= MOST_INDEX_BYTES)?;
+        let index = read(&file, &(index_at..trailer_at)).ok()?;
+        let numbers = Vec::from_iter(index.as_chunks().0.iter().map(|bytes| u64::from_le_bytes(*bytes)));
+        // Records have whole pages, and each ends where the next begins.
+        let (mut programs, mut next) = (BTreeMap::<_, Vec<_>>::new(), index_at - index_at % 4096);
+        for &[start, end, record] in numbers.as_chunks().0.iter().rev() {
+            let record = appendix.checked_add(record).filter(|&record| record < next)?;
+            programs.entry(end.checked_sub(start)?).or_default().push((start, record..next));
+            next = record;
+        }
+        Some(Earlier { path, file, programs, is_intact: OnceCell::new() })
+    }
+
+    fn record_of(&self, program: &[u8]) -> Option<Vec<u8>> {
+        let candidates = self.programs.get(&(program.len() as u64))?;
+        let (_, record) = candidates.iter().find(|(start, _)| has_at(&self.file, *start, program))?;
+        // A damaged record would become a part of an image with a good digest.
+        let is_intact = || digest::recorded(self.path).is_ok() && digest::check(self.path).is_ok();
+        self.is_intact.get_or_init(is_intact).then(|| read(&self.file, record).ok())?
+    }
+}
+
 /// Continues an image that has just been written, whose regular files have these places. They are read from there,
-/// since the host's may have changed meanwhile.
-pub(crate) fn append(image: &mut File, files: Vec<Range<u64>>) -> io::Result<()> {
-    let mut index = Index::default();
+/// since the host's may have changed meanwhile. `earlier`: images of the cache, in the order in which they are searched.
+pub(crate) fn append(mut image: &File, files: Vec<Range<u64>>, earlier: &[PathBuf]) -> io::Result<()> {
+    let earlier = Vec::from_iter(earlier.iter().filter_map(|path| Earlier::open(path)).take(MOST_EARLIER));
+    let (mut index, mut program) = (Index::default(), Vec::new());
     for place in files.into_iter().filter(|place| FILE_BYTES.contains(&(place.end - place.start))) {
-        let read = |length: u64| {
-            let mut bytes = vec![0; length as usize];
-            image.read_exact_at(&mut bytes, place.start).map(|()| bytes)
+        if !has_at(image, place.start, &ELF_MAGIC) {
+            continue;
+        }
+        program.resize((place.end - place.start) as usize, 0);
+        image.read_exact_at(&mut program, place.start)?;
+        let rewrite = || {
+            tracing::debug!(bytes = program.len(), "rewrites a program");
+            stored::record(&program)
         };
-        if read(4)? == ELF_MAGIC
-            && let Some(record) = stored::record(&read(place.end - place.start)?)
-        {
+        if let Some(record) = earlier.iter().find_map(|earlier| earlier.record_of(&program)).or_else(rewrite) {
             image.write_all(&record)?;
             index.add(place, &record);
         }

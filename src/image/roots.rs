@@ -104,6 +104,7 @@ impl Roots {
     /// Deletes images that are not `needed`, as far as the [cache](super::cache) would.
     pub fn tidy(&self, needed: &BTreeSet<RootId>) {
         super::cache::tidy(&self.directory, |path| needed.iter().any(|id| self.path(*id) == path));
+        super::blocks::forget_deleted(&self.directory);
     }
 
     /// An empty [scratch](super::scratch) file for [`add`](Self::add).
@@ -111,6 +112,7 @@ impl Roots {
         let begin = || {
             // Images may contain secrets.
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+            super::blocks::forget_deleted(&self.directory);
             super::scratch::create(&self.directory, UNFINISHED)
         };
         begin().map_err(|error| naming(&self.directory, error))
@@ -119,7 +121,11 @@ impl Roots {
     /// Adds an image. Fails if it is not the `expected` one.
     pub fn add(&self, file: NamedTempFile, expected: Option<RootId>) -> io::Result<RootId> {
         let invalid = |text| Err(io::Error::new(io::ErrorKind::InvalidData, text));
-        let id = RootId::of(file.path())?;
+        // The disk works while the digest is computed.
+        let (id, synced) = std::thread::scope(|scope| {
+            let syncing = std::thread::Builder::new().spawn_scoped(scope, || file.as_file().sync_all())?;
+            io::Result::Ok((RootId::of(file.path())?, syncing.join().expect("a system call does not panic")))
+        })?;
         if let Some(expected) = expected.filter(|expected| *expected != id) {
             return invalid(format!("the image {expected} arrived with the digest {id}"));
         }
@@ -132,8 +138,9 @@ impl Roots {
         if self.repair(id, file.path()).is_ok() {
             return Ok(id);
         }
-        file.as_file().sync_all()?;
-        file.persist(&path).map_err(|error| naming(&path, error.error))?;
+        synced?;
+        let unfinished = file.path().to_owned();
+        digest::keeping(&unfinished, || file.persist(&path)).map_err(|error| naming(&path, error.error))?;
         File::open(&self.directory)?.sync_all()?;
         Ok(id)
     }

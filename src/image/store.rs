@@ -5,6 +5,7 @@
 //! | `names/HASH.json` | a [`Pulled`]; it is written last, and removed first |
 //! | `blobs/FUNCTION-HASH` | a layer or a configuration, as the registry has it; `.partial` while it is downloaded |
 //! | `roots/DIGEST.img` | the root image that was made of them |
+//! | `layers/FUNCTION-HASH` | a layer's [listing](super::layers) |
 //! | `lock` | shared by pulls and look-ups, and exclusive while files are deleted |
 
 use std::collections::BTreeSet;
@@ -19,10 +20,13 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::in_use;
+use super::layers::{self, Unpacker};
 use super::oci::Digest;
 use super::reference::{Reference, Version};
 use super::roots::{RootId, Roots};
 use super::tree::{Tree, naming};
+
+const LISTINGS: &str = "layers";
 
 /// An image in the store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,6 +79,11 @@ impl Store {
     /// Its root images.
     pub fn roots(&self) -> Roots {
         Roots::at(self.directory.join("roots"))
+    }
+
+    /// Unpacks the layers of an image that this store is to get.
+    pub fn unpacker(&self) -> Unpacker {
+        Unpacker::new(self.directory.join(LISTINGS), self.roots())
     }
 
     /// The file of a blob.
@@ -157,10 +166,19 @@ impl Store {
 
     /// Like `import`, for an image that is unpacked.
     pub fn import_files(&self, name: &Reference, digest: Digest, files: &Tree) -> anyhow::Result<Pulled> {
-        let (_held, roots) = (self.hold()?, self.roots());
-        let mut file = roots.begin()?;
-        super::erofs::write(files, file.as_file_mut())?;
-        let image = Pulled { name: name.to_string(), digest, blobs: Vec::new(), root: roots.add(file, None)? };
+        self.import_unpacked(name, digest, files, self.unpacker())
+    }
+
+    /// Like `import_files`, and remembers the layers that an `unpacker` has made them of.
+    pub fn import_unpacked(
+        &self,
+        name: &Reference,
+        digest: Digest,
+        files: &Tree,
+        unpacker: Unpacker,
+    ) -> anyhow::Result<Pulled> {
+        let _held = self.hold()?;
+        let image = Pulled { name: name.to_string(), digest, blobs: Vec::new(), root: unpacker.finish(files)? };
         self.add(&image).map(|()| image)
     }
 
@@ -220,6 +238,7 @@ impl Exclusive<'_> {
             in_use::release(&path);
             fs::remove_file(&path).map_err(|error| naming(&path, error))?;
         }
+        layers::forget_deleted(&self.store.directory.join(LISTINGS), &self.store.roots());
         Ok(())
     }
 }

@@ -48,21 +48,27 @@ fn have_same_bytes(one: &Data, other: &Data) -> io::Result<bool> {
     {
         return Ok(true);
     }
-    let mut readers = [one.open()?.1, other.open()?.1];
-    loop {
-        let mut chunks = [Vec::new(), Vec::new()];
-        for (reader, chunk) in readers.iter_mut().zip(&mut chunks) {
-            reader.take(CHUNK_BYTES).read_to_end(chunk)?;
-        }
-        if chunks[0] != chunks[1] || chunks[0].is_empty() {
-            return Ok(chunks[0] == chunks[1]);
-        }
+    let ((mut left, mut ours), (length, mut theirs)) = (one.open()?, other.open()?);
+    if left != length {
+        return Ok(false);
     }
+    let [mut a, mut b] = [(); 2].map(|()| vec![0; left.min(CHUNK_BYTES) as usize]);
+    while left > 0 {
+        let chunk = left.min(CHUNK_BYTES) as usize;
+        ours.read_exact(&mut a[..chunk])?;
+        theirs.read_exact(&mut b[..chunk])?;
+        if a[..chunk] != b[..chunk] {
+            return Ok(false);
+        }
+        left -= chunk as u64;
+    }
+    Ok(true)
 }
 
-/// The first path at which two trees differ in more than their times.
+/// A path at which two trees differ in more than their times. Contents are read last, and the likeliest first: files
+/// whose times differ, and small ones.
 pub fn first_difference(one: &Tree, other: &Tree) -> io::Result<Option<PathBuf>> {
-    let mut theirs = other.walk();
+    let (mut theirs, mut files) = (other.walk(), Vec::new());
     for (path, id) in one.walk() {
         let Some((their_path, their_id)) = theirs.next() else { return Ok(Some(path)) };
         let (a, b) = (one.node(id), other.node(their_id));
@@ -70,7 +76,11 @@ pub fn first_difference(one: &Tree, other: &Tree) -> io::Result<Option<PathBuf>>
             && (a.permissions, a.user, a.group) == (b.permissions, b.user, b.group)
             && one.extended(id) == other.extended(their_id)
             && match (&a.kind, &b.kind) {
-                (Kind::File(a), Kind::File(b)) => have_same_bytes(a, b)?,
+                (Kind::File(ours), Kind::File(theirs)) => {
+                    let length = ours.open()?.0;
+                    files.push(((a.modified == b.modified, length), path.clone(), ours, theirs));
+                    length == theirs.open()?.0
+                }
                 (Kind::Directory(_), Kind::Directory(_)) => true,
                 (Kind::Link(a), Kind::Link(b)) => a == b,
                 (Kind::Special(a, one), Kind::Special(b, other)) => (a, one) == (b, other),
@@ -80,7 +90,16 @@ pub fn first_difference(one: &Tree, other: &Tree) -> io::Result<Option<PathBuf>>
             return Ok(Some(path.min(their_path)));
         }
     }
-    Ok(theirs.next().map(|(path, _)| path))
+    if let Some((path, _)) = theirs.next() {
+        return Ok(Some(path));
+    }
+    files.sort_by_key(|(rank, ..)| *rank);
+    for (_, path, ours, theirs) in files {
+        if !have_same_bytes(ours, theirs)? {
+            return Ok(Some(path));
+        }
+    }
+    Ok(None)
 }
 
 /// The files of a VM's root image.

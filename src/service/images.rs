@@ -99,12 +99,14 @@ impl Images {
         run(command.arg(format!("--tag={name}")).arg("--iidfile").arg(&id_file).args(options))?;
         let id = std::fs::read_to_string(&id_file).with_context(|| format!("{engine} has named no image"))?;
         let digest = id.trim().to_owned().try_into().map_err(|_| anyhow::anyhow!("{engine} has named no image"))?;
+        // A build that has changed nothing gives the image that the store has.
+        if let Some(known) = self.store.find(name)?.filter(|known| known.digest == digest) {
+            return self.store.add(&known).map(|()| known);
+        }
         if engine == "docker" {
-            return self.store.import_files(
-                name,
-                digest,
-                &Engine::find()?.files_of(&name.to_string(), roots.directory())?,
-            );
+            let mut unpacker = self.store.unpacker();
+            let files = Engine::find()?.files_with(&name.to_string(), roots.directory(), Some(&mut unpacker))?;
+            return self.store.import_unpacked(name, digest, &files, unpacker);
         }
         run(&mut save(engine, &name.to_string(), &archive))?;
         self.store.import(name, digest, &archive)

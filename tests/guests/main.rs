@@ -39,6 +39,7 @@ mod mounted_files;
 mod named_volumes;
 mod neighbours;
 mod networks;
+mod new_bytes;
 mod pods;
 mod portable;
 mod processor;

@@ -73,6 +73,6 @@ impl<M: Serialize + DeserializeOwned + PartialEq> Bundle<M> {
         let roots = Roots::at(cache.join("fetched"));
         let (id, file) = self.write(&roots)?;
         roots.tidy(&[id].into());
-        images::send(view, &file, id, false, |_, _| ()).await.map(|()| id)
+        images::send(view, None, (&file, id), false, |_, _, _| ()).await.map(|()| id)
     }
 }

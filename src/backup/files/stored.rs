@@ -174,7 +174,7 @@ impl StoredFiles {
     /// Makes those of a backup the cluster's. Such a backup has no container images.
     pub async fn restore(&self, managed: &Managed) -> anyhow::Result<()> {
         let view = managed.view()?;
-        images::send(&view, &self.file, self.id, false, |_, _| ()).await?;
+        images::send(&view, None, (&self.file, self.id), false, |_, _, _| ()).await?;
         let present = table(&managed.writer.sessions).read().await?.remove(&self.project);
         let images = match present {
             Some(row) => row.images,

@@ -154,7 +154,7 @@ async fn stage(
         let (view, image) = (managed.view()?, lockstep_spec::Image { id, origin: None, is_file: false });
         match manifest.settings.vms.iter().find(|(_, vm)| has_it(&vm.spec)) {
             Some((vm, _)) => protect::send(&view, vm, &image, &path_of(&file)).await?,
-            None => images::send(&view, &path_of(&file), id, false, |_, _| ()).await?,
+            None => images::send(&view, None, (&path_of(&file), id), false, |_, _, _| ()).await?,
         }
     }
     Ok(())

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, anyhow};
+use lockstep_image::layers::Unpacker;
 use lockstep_image::tree::{Data, Kind, Tree};
 use lockstep_image::{archive, container};
 use nix::libc;
@@ -49,9 +50,14 @@ impl Engine {
 
     /// The files of an image, with its configuration. Their contents are in unnamed files in `scratch`.
     pub fn files_of(&self, image: &str, scratch: &Path) -> anyhow::Result<Tree> {
+        self.files_with(image, scratch, None)
+    }
+
+    /// Like `files_of`. An `unpacker` skips the layers that it knows, but the engine saves them all the same.
+    pub fn files_with(&self, image: &str, scratch: &Path, unpacker: Option<&mut Unpacker>) -> anyhow::Result<Tree> {
         let mut saved = Tree::default();
         archive::unpack(&mut saved, &output_of(&["save", image], scratch)?, false, scratch)?;
-        match container::unpack(&saved, scratch) {
+        match container::unpack_with(&saved, scratch, unpacker) {
             // The containerd image store does not fetch a layer that it has unpacked already, so it cannot save that.
             Err(error) if error.is::<container::Incomplete>() => self
                 .export(image, scratch)

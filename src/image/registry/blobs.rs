@@ -1,6 +1,6 @@
 //! Downloads blobs into the store. A download that was interrupted is resumed, also by a later process.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::path::Path;
@@ -11,7 +11,7 @@ use anyhow::{Context, anyhow, ensure};
 use super::client::{Client, header};
 use super::retry::{Failure, retrying};
 use super::{Progress, Report, hash};
-use crate::oci::Descriptor;
+use crate::oci::{Descriptor, Digest};
 use crate::store::Store;
 
 /// The number of layers that are downloaded at once, as in Docker.
@@ -21,11 +21,18 @@ fn is_intact(path: &Path, blob: &Descriptor) -> bool {
     hash::of_file(path, &blob.digest).is_ok_and(|found| found == blob.digest)
 }
 
-/// Gets the layers that the store lacks.
-pub(super) fn get_layers(client: &Client, store: &Store, layers: &[Descriptor], report: Report) -> anyhow::Result<()> {
+/// Gets the layers that the store lacks, except those that it has `listed`.
+pub(super) fn get_layers(
+    client: &Client,
+    store: &Store,
+    layers: &[Descriptor],
+    listed: &BTreeSet<&Digest>,
+    report: Report,
+) -> anyhow::Result<()> {
     let distinct: BTreeMap<_, _> = layers.iter().map(|layer| (&layer.digest, layer)).collect();
     let all = distinct.len();
-    let missing = distinct.into_values().filter(|layer| !is_intact(&store.blob(&layer.digest), layer));
+    let needed = distinct.into_values().filter(|layer| !listed.contains(&layer.digest));
+    let missing = needed.filter(|layer| !is_intact(&store.blob(&layer.digest), layer));
     let missing: Vec<(&Descriptor, AtomicU64)> = missing.map(|layer| (layer, AtomicU64::new(0))).collect();
     report(Progress::Layers { missing: missing.len(), all, bytes: missing.iter().map(|(layer, _)| layer.size).sum() });
     let (next, has_failed) = (AtomicUsize::new(0), AtomicBool::new(false));

@@ -14,6 +14,7 @@ mod retry;
 mod settings;
 mod tls;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -28,7 +29,7 @@ use super::oci::{Content, Descriptor, Digest, LARGEST_DOCUMENT, MOST_INDEXES, Ma
 use super::reference::{Reference, Version};
 use super::store::{Pulled, Store};
 use super::tree::Data;
-use super::{archive, container, erofs};
+use super::{archive, container};
 
 /// What a pull is doing.
 #[derive(Clone, Copy, Debug)]
@@ -86,15 +87,18 @@ fn pull_from(endpoint: Endpoint, store: &Store, name: &Reference, report: Report
             // An image for another platform is refused before its layers are downloaded.
             blobs::get(&client, store, &config, report, &|_| ())?;
             let settings = container::Settings::parse(&Data::File(store.blob(&config.digest)))?;
-            blobs::get_layers(&client, store, &layers, report)?;
+            let mut unpacker = store.unpacker();
+            let listed: BTreeSet<&Digest> = blobs[1..].iter().filter(|layer| unpacker.knows(layer)).collect();
+            blobs::get_layers(&client, store, &layers, &listed, report)?;
             report(Progress::Unpacking);
-            let layers: Vec<Data> = layers.iter().map(|layer| Data::File(store.blob(&layer.digest))).collect();
-            let roots = store.roots();
-            let tree = container::assemble(&settings, &layers, roots.directory())?;
-            let mut file = roots.begin()?;
-            erofs::write(&tree, file.as_file_mut())
-                .with_context(|| format!("cannot write its root image in {}", roots.directory().display()))?;
-            roots.add(file, None)?
+            let files = unpacker.stack(&blobs[1..], |index| {
+                let layer = &layers[index];
+                if listed.contains(&layer.digest) {
+                    blobs::get(&client, store, layer, report, &|_| ())?;
+                }
+                Ok(Data::File(store.blob(&layer.digest)))
+            })?;
+            unpacker.finish(&container::configure(files, &settings)?)?
         }
     };
     let pulled = Pulled { name: name.to_string(), digest, blobs, root };

@@ -331,6 +331,10 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     if matches!(cli.command, Run(_) | Record(_) | Primary(_) | Backup(_) | Restore(_)) {
         allocator::tune_for_hypervisor();
     }
+    #[cfg(feature = "cluster")]
+    if matches!(cli.command, Command::Compose(_) | Command::Protect(_) | Command::Update(_)) {
+        lockstep_image::integrity::remember_digests();
+    }
     lockstep_transport::configure(Settings { keys: cli.keys, insecure_plaintext: cli.insecure_plaintext });
     lockstep_transport::trust_users(cli.trust_user);
     if let Some(images) = cache::directory() {

@@ -1,8 +1,10 @@
 //! The root image of a VM that agents boot: pulls it, adds this computer's files, and sends it to the hosts.
 
 use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use indicatif::HumanBytes;
 use lockstep_cluster::files::images;
 use lockstep_cluster::state::View;
 use lockstep_hypervisor::output::progress_bar;
@@ -108,17 +110,34 @@ async fn unless_unchanged(view: &View, specs: [&VmSpec; 2], image: Image, file: 
     unchanged::earlier_image(view, specs, &image, file).await.unwrap_or((image, file.into()))
 }
 
-/// Sends the image of a VM to the hosts, and shows the progress.
+/// Sends a new image of a VM to the hosts, and shows the progress.
 pub async fn send(view: &View, vm: &str, image: &Image, file: &Path) -> anyhow::Result<()> {
-    let (bar, receiver) = (progress_bar(image.id.bytes), RefCell::new(String::new()));
-    let progress = |host: &str, at| {
-        if receiver.replace(host.into()) != host {
-            bar.suspend(|| note!("sending the image of `{vm}` to {host} ({})", indicatif::HumanBytes(image.id.bytes)));
-            bar.reset();
+    send_for(view, vm, view.vms.get(vm).and_then(|vm| Some(&vm.spec.as_ref()?.is)), image, file).await
+}
+
+/// Like `send`. The progress names the container images of `spec`.
+pub(super) async fn send_for(
+    view: &View,
+    vm: &str,
+    spec: Option<&VmSpec>,
+    image: &Image,
+    file: &Path,
+) -> anyhow::Result<()> {
+    let guest = spec.and_then(|spec| spec.guest.as_ref()).filter(|guest| guest.program().is_container);
+    let names = BTreeSet::from_iter(guest.into_iter().flat_map(Guest::image_names).map(|(_, name)| name));
+    let names = if names.is_empty() { String::new() } else { format!(" ({})", Vec::from_iter(names).join(", ")) };
+    // For each host, the bytes so far and in all.
+    let (bar, hosts) = (progress_bar(0), RefCell::new(BTreeMap::new()));
+    let progress = |host: &str, done, all| {
+        let mut hosts = hosts.borrow_mut();
+        if hosts.insert(host.to_owned(), (done, all)).is_none_or(|(_, before)| before != all) {
+            let part = if all < image.id.bytes { format!("{} of ", HumanBytes(all)) } else { String::new() };
+            bar.suspend(|| note!("sending the image of `{vm}`{names} to {host}: {part}{}", HumanBytes(image.id.bytes)));
+            bar.set_length(hosts.values().map(|(_, all)| all).sum());
         }
-        bar.set_position(at);
+        bar.set_position(hosts.values().map(|(done, _)| done).sum());
     };
-    let sent = images::send(view, file, image.id, image.is_file, progress).await;
+    let sent = images::send(view, Some(vm), (file, image.id), image.is_file, progress).await;
     bar.finish_and_clear();
     sent
 }

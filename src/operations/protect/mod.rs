@@ -13,6 +13,7 @@ mod unchanged;
 
 use std::path::PathBuf;
 use std::sync::OnceLock;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use futures_util::future::LocalBoxFuture;
@@ -38,6 +39,9 @@ use super::networks::{Reading, readmit};
 use super::orders::Managed;
 use super::stop::end_restores;
 use super::volumes;
+
+/// For so long after hosts have confirmed an image, a write does not make them read it again.
+const CONFIRMED_FOR: Duration = Duration::from_secs(10);
 
 /// The bytes of the record of the networks, and the version that they replace.
 type NetworksRecord = Option<(Vec<u8>, Option<i32>)>;
@@ -131,13 +135,17 @@ pub struct Preview {
     pub wanted: VmSpec,
     /// The root image with its file, if the hosts may lack it.
     image: Option<(Image, PathBuf)>,
+    /// When the hosts have first confirmed that they have the image.
+    sent: OnceLock<Instant>,
 }
 
 impl Preview {
     /// Gets the image to the hosts that lack it.
     pub async fn send_image(&self, view: &View, vm: &str) -> anyhow::Result<()> {
         let Some((image, file)) = &self.image else { return Ok(()) };
-        send(view, vm, image, file).await
+        image::send_for(view, vm, Some(&self.wanted), image, file).await?;
+        self.sent.get_or_init(Instant::now);
+        Ok(())
     }
 }
 
@@ -177,7 +185,14 @@ impl<'a> Request<'a> {
 
     /// This request, with the image of its preview. So the VM gets the files that the user was shown.
     pub fn as_previewed(self, preview: &Preview) -> Self {
-        Request { chosen: preview.image.clone().map(OnceLock::from).unwrap_or_default(), is_previewed: true, ..self }
+        let is_sent = preview.sent.get().is_some_and(|at| at.elapsed() < CONFIRMED_FOR);
+        let sent = if is_sent { OnceLock::from(()) } else { OnceLock::new() };
+        Request {
+            chosen: preview.image.clone().map(OnceLock::from).unwrap_or_default(),
+            sent,
+            is_previewed: true,
+            ..self
+        }
     }
 
     /// A request for a `change` that applies this amendment.
@@ -228,7 +243,7 @@ impl<'a> Request<'a> {
             modes::check_successor(&found, &wanted).await?;
         }
         self.warn(managed, &found, &wanted)?;
-        Ok(Preview { wanted, image: self.chosen.get().cloned() })
+        Ok(Preview { wanted, image: self.chosen.get().cloned(), sent: OnceLock::new() })
     }
 
     /// Fails if an agent is too old for a new VM with this change.
@@ -309,7 +324,7 @@ impl<'a> Request<'a> {
         }
         self.choose_image(view, earlier, &mut wanted).await?;
         if let Some((image, file)) = self.chosen.get().filter(|_| self.sent.get().is_none()) {
-            send(view, name, image, file).await?;
+            image::send_for(view, name, Some(&wanted), image, file).await?;
             _ = self.sent.set(());
             // After a preview, the hosts have the image already, and only confirm that.
             if !self.is_previewed {

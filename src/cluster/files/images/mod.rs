@@ -2,17 +2,17 @@
 
 mod open;
 
-use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{bail, ensure};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use lockstep_image::roots::{RootId, Roots};
 use lockstep_machine::machine::snapshot::RootImageId;
-use tempfile::NamedTempFile;
 
 pub use self::open::{cluster, open, open_for};
-use super::{Directory, FilesError, image_name};
+use super::{Directory, FilesError, Outgoing, image_name};
 use crate::files;
 use crate::state::{View, Vm};
 
@@ -39,7 +39,7 @@ pub fn ports(view: &View) -> Vec<(String, String)> {
     agents.filter_map(|agent| Some((agent.name.clone(), agent.control.clone()?))).collect()
 }
 
-/// Gets an image from any of these [`ports`], unless `into` has it. `progress` gets the bytes so far.
+/// Gets an image from any of these [`ports`], unless `into` has it. `progress` gets the bytes that are here so far.
 pub async fn fetch(
     ports: &[(String, String)],
     id: RootId,
@@ -50,74 +50,78 @@ pub async fn fetch(
     if tokio::task::spawn_blocking(move || roots.is_intact(id)).await? {
         return Ok(into.path(id));
     }
-    download(ports, id, into, progress, |roots, id, file| roots.add(file, Some(id)).map(drop)).await?;
-    Ok(into.path(id))
+    let mut reasons = String::new();
+    for (host, address) in ports {
+        match files::fetch_image(address, id, into, |done, all| progress(id.bytes.saturating_sub(all - done))).await {
+            Ok(()) => return Ok(into.path(id)),
+            Err(FilesError::Missing) => {}
+            Err(error) => reasons += &format!("; {host}: {error}"),
+        }
+    }
+    bail!("no host can send the root image {id}{reasons}")
 }
 
 /// Overwrites an image in `roots` with a copy from any of these ports, even if the page cache still has it intact.
 pub async fn repair(ports: &[(String, String)], id: RootId, roots: &Roots) -> anyhow::Result<()> {
-    let keep = |roots: &Roots, id, file: NamedTempFile| match RootId::of(file.path())? == id {
-        true => roots.repair(id, file.path()),
-        false => Err(io::Error::other("its copy is damaged")),
-    };
-    download(ports, id, roots, |_| (), keep).await
-}
-
-/// Gets copies of an image from one port after the other, until `keep` accepts one.
-async fn download(
-    ports: &[(String, String)],
-    id: RootId,
-    into: &Roots,
-    progress: impl Fn(u64),
-    keep: fn(&Roots, RootId, NamedTempFile) -> io::Result<()>,
-) -> anyhow::Result<()> {
     let mut reasons = String::new();
     for (host, address) in ports {
-        let (file, name, roots) = (into.begin()?, image_name(id.digest), into.clone());
-        let error =
-            match files::fetch(address, (Directory::Images, &name), 0, file.as_file(), |at, _| progress(at)).await {
-                Ok(_) => match tokio::task::spawn_blocking(move || keep(&roots, id, file)).await? {
-                    Ok(()) => return Ok(()),
-                    Err(error) => error.into(),
-                },
-                Err(FilesError::Missing) => continue,
-                Err(error) => error,
-            };
+        let (file, name, roots) = (roots.begin()?, image_name(id.digest), roots.clone());
+        let fetched = files::fetch(address, (Directory::Images, &name), 0, file.as_file(), |_, _| ()).await;
+        let keep = move || match RootId::of(file.path())? == id {
+            true => roots.repair(id, file.path()),
+            false => Err(io::Error::other("its copy is damaged")),
+        };
+        let error = match fetched {
+            Ok(_) => match tokio::task::spawn_blocking(keep).await? {
+                Ok(()) => return Ok(()),
+                Err(error) => error.into(),
+            },
+            Err(FilesError::Missing) => continue,
+            Err(error) => error,
+        };
         reasons += &format!("; {host}: {error}");
     }
     bail!("no host can send the root image {id}{reasons}")
 }
 
-/// Gives the image in `file` to enough hosts. With `is_file`, those that have a file at the same path need none.
-/// `progress` gets the host, and the bytes so far.
+/// Gives the image in `file` to enough hosts, side by side. The hosts of the replicas of `vm` come first, since they need
+/// it first. With `is_file`, those that have a file at the same path need none. `progress` gets the host, the bytes so
+/// far, and how many that host lacks.
 pub async fn send(
     view: &View,
-    file: &Path,
-    id: RootId,
+    vm: Option<&str>,
+    (file, id): (&Path, RootId),
     is_file: bool,
-    progress: impl Fn(&str, u64),
+    progress: impl Fn(&str, u64, u64),
 ) -> anyhow::Result<()> {
-    let (mut copies, mut reasons) = (0, Vec::new());
-    let ports = ports(view);
+    let mut ports = ports(view);
     ensure!(is_file || !ports.is_empty(), "no agent takes images: upgrade them (lockstep versions)");
-    for (host, address) in ports {
+    let replicas = vm.and_then(|vm| view.vms.get(vm)).map_or(&[][..], |vm| &vm.replicas);
+    ports.sort_by_key(|(host, _)| !replicas.iter().any(|replica| replica.host == *host));
+    let (image, progress) = (&Outgoing::new(file, id), &progress);
+    let put = |(host, address): (String, String)| async move {
         let put = async {
             if is_file && files::has_file(&address, file).await? {
                 return Ok(0);
             }
-            let image = File::open(file).with_context(|| format!("cannot read {}", file.display()))?;
-            anyhow::Ok(files::put(&address, id.digest, image, |at, _| progress(&host, at)).await.map(|()| 1)?)
+            files::put_image(&address, image, |done, all| progress(&host, done, all)).await.map(|()| 1)
         };
-        match put.await {
-            Ok(more) => copies += more,
-            Err(error) => reasons.push(format!("{host}: {error:#}")),
-        }
-        if copies == FIRST_COPIES {
-            return Ok(());
+        put.await.map_err(|error| format!("{host}: {error}"))
+    };
+    let (mut ports, mut running, mut copies, mut reasons) = (ports.into_iter(), FuturesUnordered::new(), 0, Vec::new());
+    loop {
+        running.extend(ports.by_ref().take(FIRST_COPIES - copies - running.len()).map(put));
+        match running.next().await {
+            Some(Ok(more)) => copies += more,
+            Some(Err(reason)) => reasons.push(reason),
+            None => break,
         }
     }
-    // The hosts may have a file although this computer does not reach them.
-    ensure!(copies > 0 || is_file, "no host takes the image: {}", reasons.join("; "));
-    reasons.iter().for_each(|reason| note!("warning: the image was not sent to {reason}"));
+    if copies < FIRST_COPIES {
+        reasons.sort();
+        // The hosts may have a file although this computer does not reach them.
+        ensure!(copies > 0 || is_file, "no host takes the image: {}", reasons.join("; "));
+        reasons.iter().for_each(|reason| note!("warning: the image was not sent to {reason}"));
+    }
     Ok(())
 }

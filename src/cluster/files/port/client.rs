@@ -2,15 +2,21 @@
 
 use std::fs::File;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use lockstep_image::blocks::{Hashes, MOST_BYTES};
+use lockstep_image::roots::{RootId, Roots};
 use lockstep_store::space::usage::FileSystemUsage;
 use lockstep_store::wire;
 use lockstep_transport::{Service, Stream};
+use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
-use super::{Answer, Directory, Listed, Request, TIMEOUT, image_name, is_name, receive_file, send, send_file};
+use super::{
+    Answer, Directory, Listed, Request, TIMEOUT, UNKNOWN_REQUEST, blocking, blocks, image_name, is_name, receive_file,
+    send, send_file,
+};
 use crate::local_system::report::HostReport;
 
 /// How long an agent may take to accept a connection. A host that is down does not refuse it.
@@ -40,8 +46,14 @@ async fn ask(address: &str, request: Request) -> Result<(Stream, Answer), FilesE
     Ok((stream, answer))
 }
 
-async fn answer(stream: &mut Stream) -> Result<Answer, FilesError> {
-    match timeout(TIMEOUT, wire::read(stream)).await.map_err(io::Error::from)? {
+pub(super) async fn answer(stream: &mut Stream) -> Result<Answer, FilesError> {
+    let read = loop {
+        match timeout(TIMEOUT, wire::read(stream)).await.map_err(io::Error::from)? {
+            Ok((Answer::Working, _)) => {}
+            read => break read,
+        }
+    };
+    match read {
         Ok((Answer::Refused(why), _)) => Err(FilesError::Refused(why)),
         Ok((Answer::Missing, _)) => Err(FilesError::Missing),
         Ok((answer, _)) => Ok(answer),
@@ -105,7 +117,7 @@ pub async fn report(address: &str) -> Result<HostReport, FilesError> {
     }
 }
 
-/// Gives a root image with this digest to the agent at `address`, unless it has it. `progress` is as for [`fetch`].
+/// Gives the whole root image with this digest to the agent at `address`, unless it has it. `progress` is as for [`fetch`].
 pub async fn put(
     address: &str,
     digest: u128,
@@ -124,4 +136,86 @@ pub async fn put(
         last = answer(&mut stream).await?;
     }
     if let Answer::Stored = last { Ok(()) } else { Err(FilesError::NoAgent) }
+}
+
+/// Whether an agent is of a release that transfers only whole images.
+fn knows_no_blocks(error: &FilesError) -> bool {
+    matches!(error, FilesError::Refused(why) if why == UNKNOWN_REQUEST)
+}
+
+/// A root image on its way to some agents. Its blocks are hashed once, when the first agent needs them.
+pub struct Outgoing {
+    path: PathBuf,
+    id: RootId,
+    hashes: OnceCell<Hashes>,
+}
+
+impl Outgoing {
+    /// The image in this file.
+    pub fn new(path: &Path, id: RootId) -> Self {
+        Outgoing { path: path.into(), id, hashes: OnceCell::new() }
+    }
+
+    fn open(&self) -> io::Result<File> {
+        let naming = |error: io::Error| format!("cannot read {}: {error}", self.path.display());
+        File::open(&self.path).map_err(|error| io::Error::new(error.kind(), naming(error)))
+    }
+
+    async fn hashes(&self) -> io::Result<&Hashes> {
+        let (file, bytes) = (self.open()?, self.id.bytes);
+        self.hashes.get_or_try_init(|| blocking(move || Hashes::of(&file, bytes))).await
+    }
+}
+
+/// Like [`put`], but sends only the blocks that the agent has in none of its images, if it can. `progress` begins again
+/// if the whole image must follow.
+pub async fn put_image(address: &str, image: &Outgoing, mut progress: impl FnMut(u64, u64)) -> Result<(), FilesError> {
+    let RootId { bytes, digest } = image.id;
+    if bytes <= MOST_BYTES {
+        match ask(address, Request::PutBlocks(image_name(digest), bytes)).await {
+            Ok((_, Answer::Stored)) => return Ok(()),
+            Ok((mut stream, Answer::Ready)) => {
+                let hashes = blocks::working(&mut stream, image.hashes()).await?;
+                blocks::offer(&mut stream, image.open()?, bytes, hashes, &mut progress).await?;
+                match answer(&mut stream).await? {
+                    Answer::Stored => return Ok(()),
+                    Answer::Mismatch => {}
+                    _ => return Err(FilesError::NoAgent),
+                }
+            }
+            Ok(_) => return Err(FilesError::NoAgent),
+            Err(error) if knows_no_blocks(&error) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    put(address, digest, image.open()?, progress).await
+}
+
+/// Adds an image of the agent at `address` to `roots`. It fetches only the blocks that none of their images has, if it
+/// can. `progress` is as for [`put_image`].
+pub async fn fetch_image(
+    address: &str,
+    id: RootId,
+    roots: &Roots,
+    mut progress: impl FnMut(u64, u64),
+) -> Result<(), FilesError> {
+    let (name, roots) = (image_name(id.digest), roots.clone());
+    if id.bytes <= MOST_BYTES {
+        match ask(address, Request::FetchBlocks(name.clone())).await {
+            Ok((mut stream, Answer::Follows(bytes))) if bytes == id.bytes => {
+                let file = roots.begin()?;
+                let assembly = blocks::take(&mut stream, roots.clone(), id, file.as_file(), &mut progress).await?;
+                if blocking(move || assembly.finish(file)).await? {
+                    return Ok(());
+                }
+            }
+            Ok((_, Answer::Follows(_))) => return Err(io::Error::other("its copy is damaged").into()),
+            Ok(_) => return Err(FilesError::NoAgent),
+            Err(error) if knows_no_blocks(&error) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    let file = roots.begin()?;
+    fetch(address, (Directory::Images, &name), 0, file.as_file(), progress).await?;
+    Ok(blocking(move || roots.add(file, Some(id)).map(drop)).await?)
 }

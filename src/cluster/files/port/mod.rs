@@ -4,15 +4,15 @@
 //! A connection carries one request and its answer, each a frame of [`lockstep_store::wire`]. The bytes of a file
 //! follow without frames. New variants of the messages go to their ends: an agent refuses those that it does not know.
 
+mod blocks;
 mod client;
 mod server;
 
-use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-pub use client::{FilesError, fetch, has_file, list, put, report, usage};
+pub use client::{FilesError, Outgoing, fetch, fetch_image, has_file, list, put, put_image, report, usage};
 use lockstep_arbiter::names::escape;
 use serde::{Deserialize, Serialize};
 pub use server::{DEFAULT_PORT, Server};
@@ -88,6 +88,11 @@ enum Request {
     Usage,
     /// The agent's [report on its host](crate::local_system::report).
     Report,
+    /// Like `PutImage`, but only the [blocks] that the agent lacks follow.
+    PutBlocks(String, u64),
+    /// The [blocks] of the image with this name that the client lacks. They follow [`Answer::Follows`], which has the
+    /// size of the whole image.
+    FetchBlocks(String),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -103,6 +108,10 @@ enum Answer {
     Usage(String),
     /// The report, as JSON.
     Report(String),
+    /// The sender of this is busy with an image, and its next message follows.
+    Working,
+    /// The blocks that were sent and those that were found do not give its digest.
+    Mismatch,
 }
 
 /// Whether a file of this name is served. No such name leads out of its directory. Unfinished files begin with a dot.
@@ -124,7 +133,7 @@ async fn send(to: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> i
 
 /// Sends the next `bytes` of a file, and shows each piece to `sent`.
 async fn send_file(
-    mut file: File,
+    mut file: impl Read + Send + 'static,
     mut bytes: u64,
     to: &mut (impl AsyncWrite + Unpin),
     mut sent: impl FnMut(&[u8]),
@@ -144,7 +153,7 @@ async fn send_file(
 async fn receive_file(
     from: &mut (impl AsyncRead + Unpin),
     mut bytes: u64,
-    mut file: File,
+    mut file: impl Write + Send + 'static,
     mut received: impl FnMut(&[u8]),
 ) -> io::Result<()> {
     let mut piece = Vec::new();

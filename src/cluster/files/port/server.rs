@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
+use lockstep_image::blocks::{Hashes, MOST_BYTES};
 use lockstep_image::cache;
 use lockstep_image::roots::{RootId, Roots};
 use lockstep_machine::machine::root_index;
@@ -22,7 +23,9 @@ use nix::sys::stat::Mode;
 use tempfile::NamedTempFile;
 use tokio::sync::Semaphore;
 
-use super::{Answer, Directory, Listed, Request, UNKNOWN_REQUEST, blocking, is_name, receive_file, send, send_file};
+use super::{
+    Answer, Directory, Listed, Request, UNKNOWN_REQUEST, blocking, blocks, is_name, receive_file, send, send_file,
+};
 use crate::local_system::reporter::Reporter;
 
 /// The port of an agent, if it is free.
@@ -122,7 +125,9 @@ fn permit(client: &Stream, request: &Request) -> Result<(), String> {
     let (directory, name) = match request {
         Request::List(directory) => (directory, None),
         Request::Fetch(directory, name, _) => (directory, Some(name)),
-        Request::PutImage(name, _) => (&Directory::Images, Some(name)),
+        Request::PutImage(name, _) | Request::PutBlocks(name, _) | Request::FetchBlocks(name) => {
+            (&Directory::Images, Some(name))
+        }
         Request::HasFile(_) | Request::Usage => (&Directory::Images, None),
         Request::Report => return Ok(()),
     };
@@ -149,16 +154,27 @@ async fn answer(
         }
         Request::Fetch(directory, name, from) => {
             let data = data.to_owned();
-            let open = move || match open_from(&directory.path(&data), &name, from) {
-                Err(error) if error.kind() == ErrorKind::NotFound && directory == Directory::Images => {
-                    open_used_image(&data, &name, from)
-                }
-                opened => opened,
-            };
-            match blocking(open).await {
+            match blocking(move || open_served(&data, &directory, &name, from)).await {
                 Ok((file, bytes)) => {
                     send(stream, &Answer::Follows(bytes)).await?;
                     return send_file(file, bytes, stream, |_| ()).await;
+                }
+                Err(error) if error.kind() == ErrorKind::NotFound => Ok(Answer::Missing),
+                Err(error) => Err(error),
+            }
+        }
+        Request::FetchBlocks(name) => {
+            let data = data.to_owned();
+            let open = move || {
+                let (file, bytes) = open_served(&data, &Directory::Images, &name, 0)?;
+                check_size(bytes)?;
+                let stored = Hashes::stored(&Directory::Images.path(&data).join(name), bytes);
+                Ok((stored.map_or_else(|| Hashes::of(&file, bytes), Ok)?, file, bytes))
+            };
+            match blocks::working(stream, blocking(open)).await {
+                Ok((hashes, file, bytes)) => {
+                    send(stream, &Answer::Follows(bytes)).await?;
+                    return blocks::offer(stream, file, bytes, &hashes, |_, _| ()).await.map_err(io::Error::other);
                 }
                 Err(error) if error.kind() == ErrorKind::NotFound => Ok(Answer::Missing),
                 Err(error) => Err(error),
@@ -174,9 +190,8 @@ async fn answer(
             blocking(move || Ok(if path.is_file() { Answer::Stored } else { Answer::Missing })).await
         }
         Request::Usage => blocking(move || Ok(Answer::Usage(serde_json::to_string(&count()?)?))).await,
-        Request::PutImage(name, bytes) => {
-            receive_image(stream, Directory::Images.path(data), name, bytes).await.map(|()| Answer::Stored)
-        }
+        Request::PutImage(name, bytes) => receive_image(stream, data, &name, bytes).await,
+        Request::PutBlocks(name, bytes) => receive_blocks(stream, data, &name, bytes).await,
     };
     send(stream, &answer.unwrap_or_else(|error| Answer::Refused(error.to_string()))).await
 }
@@ -206,6 +221,15 @@ fn list(path: &Path) -> io::Result<Vec<Listed>> {
     Ok(files)
 }
 
+fn open_served(data: &Path, directory: &Directory, name: &str, from: u64) -> io::Result<(File, u64)> {
+    match open_from(&directory.path(data), name, from) {
+        Err(error) if error.kind() == ErrorKind::NotFound && *directory == Directory::Images => {
+            open_used_image(data, name, from)
+        }
+        opened => opened,
+    }
+}
+
 /// Opens a file at an offset. Also returns how many bytes follow.
 fn open_from(directory: &Path, name: &str, from: u64) -> io::Result<(File, u64)> {
     // Opening a named pipe would wait for its writer.
@@ -232,29 +256,53 @@ fn open_used_image(data: &Path, name: &str, from: u64) -> io::Result<(File, u64)
     open_from(directory, name, from)
 }
 
-/// Receives an image, unless it is there and intact. It gets its name only if that is its digest.
-async fn receive_image(stream: &mut Stream, directory: PathBuf, name: String, bytes: u64) -> io::Result<()> {
+/// The directory and the identity of an image that is put.
+fn destination(data: &Path, name: &str, bytes: u64) -> io::Result<(Roots, RootId)> {
     let digest = name.strip_suffix(".img").and_then(|digest| u128::from_str_radix(digest, 16).ok());
-    let id = RootId { bytes, digest: digest.ok_or_else(|| io::Error::other("that is no name of an image"))? };
-    let roots = Roots::at(directory);
-    let there = roots.clone();
-    let Some(new) = blocking(move || (!there.is_intact(id)).then(|| make_room(&there, bytes)).transpose()).await?
-    else {
-        // It is about to be needed.
-        roots.touch(id);
-        return Ok(());
-    };
-    send(stream, &Answer::Ready).await?;
-    receive_file(stream, bytes, new.as_file().try_clone()?, |_| ()).await?;
-    blocking(move || roots.add(new, Some(id)).map(drop)).await
+    let digest = digest.ok_or_else(|| io::Error::other("that is no name of an image"))?;
+    Ok((Roots::at(Directory::Images.path(data)), RootId { bytes, digest }))
 }
 
-/// Creates the file for an image that is being received.
-fn make_room(roots: &Roots, bytes: u64) -> io::Result<NamedTempFile> {
-    let new = roots.begin()?;
-    let free = FileSystem::of(roots.directory())?.free;
-    if free < bytes {
-        return Err(io::Error::other(format!("the image has {bytes} bytes, and {free} are free")));
+/// Receives an image, unless it is there and intact. It gets its name only if that is its digest.
+async fn receive_image(stream: &mut Stream, data: &Path, name: &str, bytes: u64) -> io::Result<Answer> {
+    let (roots, id) = destination(data, name, bytes)?;
+    let Some(new) = make_room(roots.clone(), id).await? else { return Ok(Answer::Stored) };
+    send(stream, &Answer::Ready).await?;
+    receive_file(stream, bytes, new.as_file().try_clone()?, |_| ()).await?;
+    blocking(move || roots.add(new, Some(id)).map(|_| Answer::Stored)).await
+}
+
+/// Like `receive_image`, and copies the blocks that other images have.
+async fn receive_blocks(stream: &mut Stream, data: &Path, name: &str, bytes: u64) -> io::Result<Answer> {
+    check_size(bytes)?;
+    let (roots, id) = destination(data, name, bytes)?;
+    let Some(new) = blocks::working(stream, make_room(roots.clone(), id)).await? else { return Ok(Answer::Stored) };
+    send(stream, &Answer::Ready).await?;
+    let assembly = blocks::take(stream, roots, id, new.as_file(), |_, _| ()).await.map_err(io::Error::other)?;
+    let is_stored = blocks::working(stream, blocking(move || assembly.finish(new))).await?;
+    Ok(if is_stored { Answer::Stored } else { Answer::Mismatch })
+}
+
+fn check_size(bytes: u64) -> io::Result<()> {
+    match bytes {
+        ..=MOST_BYTES => Ok(()),
+        _ => Err(io::Error::other(format!("an image of more than {} GiB is only transferred whole", MOST_BYTES >> 30))),
     }
-    Ok(new)
+}
+
+/// Creates the file for an image that is being received. `None`: it is there and intact.
+async fn make_room(roots: Roots, id: RootId) -> io::Result<Option<NamedTempFile>> {
+    blocking(move || {
+        if roots.is_intact(id) {
+            // It is about to be needed.
+            roots.touch(id);
+            return Ok(None);
+        }
+        let (new, free) = (roots.begin()?, FileSystem::of(roots.directory())?.free);
+        if free < id.bytes {
+            return Err(io::Error::other(format!("the image has {} bytes, and {free} are free", id.bytes)));
+        }
+        Ok(Some(new))
+    })
+    .await
 }
