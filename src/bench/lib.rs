@@ -137,6 +137,13 @@ pub const MEASUREMENTS: &[Measurement] = &[
         run: cluster::docker::run,
     },
     Measurement {
+        name: cluster::update::NAME,
+        about: "an update of one byte in a large image, beside Docker (only if named; needs root, dockerd, Docker Compose, \
+                docker-registry and busybox-static)",
+        by_name_only: true,
+        run: cluster::update::run,
+    },
+    Measurement {
         name: cluster::page::NAME,
         about: "a page with 50 queries in one of its VMs, in two, and natively (only if named; needs root, postgresql \
                 and python3)",

@@ -23,37 +23,39 @@ pub const NAME: &str = "cluster-docker";
 
 /// The host with the engine.
 const HOST: usize = 0;
-const DOCKER: [&str; 3] = ["docker", "--host", "unix:///run/docker.sock"];
+pub(super) const DOCKER: [&str; 3] = ["docker", "--host", "unix:///run/docker.sock"];
 /// The lines of `/proc/meminfo` with what the kernel keeps for processes, namespaces and control groups.
 const KERNEL_MEMORY: [&str; 4] = ["SUnreclaim:", "KernelStack:", "PageTables:", "Percpu:"];
 
-/// A Docker Engine on [`HOST`], which ends its containers when it is dropped.
-struct Engine<'a> {
+/// A Docker Engine on a computer of the cluster, which ends its containers when it is dropped.
+pub(super) struct Engine<'a> {
     cluster: &'a Cluster,
+    computer: usize,
     daemon: Option<Process>,
     /// The control group of its containers.
     group: String,
 }
 
 impl<'a> Engine<'a> {
-    fn start(cluster: &'a Cluster) -> anyhow::Result<Self> {
+    pub(super) fn start(cluster: &'a Cluster, computer: usize) -> anyhow::Result<Self> {
         let group = format!("lockstep-bench-{}", std::process::id());
         let script = format!(
             "mount -t tmpfs tmpfs /opt; rm -rf /etc/docker
              exec dockerd --host {} --cgroup-parent /{group} --exec-opt native.cgroupdriver=cgroupfs",
             DOCKER[2]
         );
-        let engine = Engine { cluster, daemon: Some(cluster.start_on(HOST, ["sh", "-ec", &script])?), group };
+        let engine =
+            Engine { cluster, computer, daemon: Some(cluster.start_on(computer, ["sh", "-ec", &script])?), group };
         let said = || engine.daemon.iter().flat_map(Process::said).last().unwrap_or_default();
         eventually("the Docker Engine answers", || engine.docker(&["version"]).ok()?.succeeds().ok())
             .with_context(said)?;
         let import = format!("tar -c -T /dev/null | {} import - empty", DOCKER.join(" "));
-        cluster.start_on(HOST, ["sh", "-ec", &import])?.succeeds()?;
+        cluster.start_on(computer, ["sh", "-ec", &import])?.succeeds()?;
         Ok(engine)
     }
 
-    fn docker(&self, words: &[&str]) -> anyhow::Result<Process> {
-        self.cluster.start_on(HOST, DOCKER.into_iter().chain(words.iter().copied()))
+    pub(super) fn docker(&self, words: &[&str]) -> anyhow::Result<Process> {
+        self.cluster.start_on(self.computer, DOCKER.into_iter().chain(words.iter().copied()))
     }
 
     /// Links a network that lockstep has, and waits for the stand-ins of its VMs.
@@ -136,7 +138,7 @@ fn memory_row(bench: &Bench, engine: &Engine) -> anyhow::Result<Row> {
 
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let cluster = &Cluster::start()?;
-    let engine = Engine::start(cluster)?;
+    let engine = Engine::start(cluster, HOST)?;
     let memory = memory_row(bench, &engine)?;
     cluster.lockstep(HOST, ["network", "create", "both"])?.succeeds()?;
     let _server = Server::protected(cluster, Service::Redis, &Service::Redis.image(cluster)?, PORT, "--network both")?;

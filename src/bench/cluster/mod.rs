@@ -13,5 +13,6 @@ mod servers;
 pub mod services;
 pub(crate) mod speed;
 mod threads;
+pub(crate) mod update;
 mod usage;
 mod vm;
