@@ -168,6 +168,16 @@ pub mod pod {
     pub const START: &str = "start";
     /// Sends the stop signal, and waits for the end. The argument has the nanoseconds until the container is killed.
     pub const STOP: &str = "stop";
+    /// Stops a container in the same way, and starts it again. New connections to its ports wait meanwhile.
+    pub const RESTART: &str = "restart";
+    /// Gives a container other settings and files, or adds it. One that is to run restarts with them. The arguments are
+    /// that of [`STOP`], the digest of an [attached image](crate::attached_image) in hexadecimal, and the container's words
+    /// of a command line. It changes nothing if the container has their `version=` already.
+    pub const DEFINE: &str = "define";
+    /// Stops a container as [`STOP`] does, and deletes it.
+    pub const REMOVE: &str = "remove";
+    /// Answers with a line for each container that has a `version=`, and with no status: its name, a space, and that.
+    pub const VERSIONS: &str = "versions";
     /// Sends the signal whose number is the argument.
     pub const SIGNAL: &str = "signal";
     /// Makes all changes of the volumes durable.

@@ -66,7 +66,7 @@ pub use options::{Algorithm, Fragmenting, Options};
 pub use ports::EPHEMERAL_PORTS;
 pub use socket::{Endpoint, Id, Protocol, Readiness, Summary};
 pub use stack::Stack;
-pub use tcp::{Advice, MAX_BACKLOG, MAX_BUFFER, Members, Metrics, State};
+pub use tcp::{Advice, MAX_BACKLOG, MAX_BUFFER, MAX_HOLD_NS, Members, Metrics, State};
 
 const MILLISECOND: u64 = 1_000_000;
 const SECOND: u64 = 1_000_000_000;

@@ -31,6 +31,8 @@ pub enum Fragmenting {
 pub struct Options {
     /// The user who owns the socket. Only sockets of one user can share a port.
     pub user: u32,
+    /// The service that owns it, whose ports can be [held](crate::Stack::hold_ports). 0: none.
+    pub service: u32,
     /// Others with this option may bind the address too, unless one of them listens.
     pub reuse_address: bool,
     /// Others with this option may bind the address too. Each peer reaches one of them.
@@ -107,6 +109,7 @@ impl Default for Options {
     fn default() -> Self {
         Options {
             user: 0,
+            service: 0,
             reuse_address: false,
             reuse_port: false,
             free_bind: false,

@@ -21,6 +21,11 @@ impl Ports {
     pub fn at(&self, protocol: Protocol, port: u16) -> &[Id] {
         self.0.get(&(protocol, port)).map_or(&[], Vec::as_slice)
     }
+
+    /// The sockets at all ports.
+    pub fn all(&self) -> impl Iterator<Item = Id> {
+        self.0.values().flatten().copied()
+    }
 }
 
 /// The ephemeral ports from a random one on, after a few of one parity. `connect` prefers even ports and `bind` odd
@@ -40,7 +45,7 @@ fn conflicts(new: &Socket, ip: IpAddr, old: &Socket) -> bool {
     let apart = mine.device.zip(theirs.device).is_some_and(|(mine, theirs)| mine != theirs);
     let reused = mine.reuse_address && theirs.reuse_address && !matches!(old.role, Role::Listener(_));
     let shared = mine.reuse_port && theirs.reuse_port && mine.user == theirs.user;
-    overlap && !apart && !reused && !shared
+    overlap && !apart && !reused && !shared && !old.is_stand_in()
 }
 
 impl Stack {
@@ -120,6 +125,11 @@ impl Stack {
         }
     }
 
+    /// Whether a packet to `ip` is for the address of this socket.
+    pub(crate) fn reaches(&self, socket: &Socket, ip: IpAddr) -> bool {
+        socket.covers(ip) || self.ip.alias(ip) == Some(socket.local.ip)
+    }
+
     /// The listeners or datagram sockets that accept a packet from `from` to `to`.
     pub(crate) fn receivers(
         &self,
@@ -132,7 +142,7 @@ impl Stack {
             let socket = &self.sockets[id];
             let has_ports = matches!(protocol, Protocol::Tcp | Protocol::Udp);
             matches!(socket.role, Role::Listener(_) | Role::Datagrams(_))
-                && (socket.covers(to.ip) || self.ip.alias(to.ip) == Some(socket.local.ip))
+                && self.reaches(socket, to.ip)
                 && socket.remote.is_none_or(|peer| peer.ip == from.ip && (peer.port == from.port || !has_ports))
                 && socket.options.device.is_none_or(|own| own == device)
         })
@@ -144,7 +154,7 @@ impl Stack {
             let socket = &self.sockets[id];
             (socket.remote.is_some(), !socket.local.ip.is_unspecified(), socket.options.device.is_some(), !socket.v6)
         };
-        let all = self.receivers(protocol, to, from, device);
+        let all = self.receivers(protocol, to, from, device).filter(|&id| !self.sockets[id].is_stand_in());
         let best = all.clone().max_by_key(rank)?;
         if !self.sockets[best].options.reuse_port {
             return Some(best);

@@ -39,6 +39,7 @@ pub struct Stack {
     pub(crate) time_wait: VecDeque<(Tuple, u32)>,
     pub(crate) max_time_wait: Option<usize>,
     pub(crate) members: Option<Members>,
+    pub(crate) services: BTreeMap<u32, crate::tcp::Service>,
     /// Whether a peer's [origins](crate::origin) are believed.
     pub(crate) is_proxy: fn(IpAddr) -> bool,
     pub(crate) memory: Memory,
@@ -64,6 +65,7 @@ impl Stack {
             time_wait: VecDeque::new(),
             max_time_wait: None,
             members: None,
+            services: BTreeMap::new(),
             is_proxy: |_| false,
             memory: Memory { used: 0, limit: memory, scarce: false },
             timers: BTreeSet::new(),
@@ -194,7 +196,11 @@ impl Stack {
         let Some(&(time, id)) = self.timers.first().filter(|timer| timer.0 <= self.ip.now) else { return false };
         self.timers.remove(&(time, id));
         self.sockets[id].armed = NEVER;
-        self.expire_connection(id);
+        if self.sockets[id].is_stand_in() {
+            self.close(id)
+        } else {
+            self.expire_connection(id)
+        }
         true
     }
 

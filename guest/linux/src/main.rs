@@ -37,8 +37,8 @@
 //! | `container` | the files, the names and the limits that a container engine would give a program |
 //! | `operator` | what runs beside the first program: `lockstep exec`, `lockstep cp`, health checks, other containers |
 //!
-//! The command line has settings, then `--`, the program and its arguments. A machine with several containers has no
-//! program there. Instead, the settings of each follow the word `container`. `unlogged` says that preemptions cost
+//! The command line has settings, then `--`, the program and its arguments. A machine whose containers the kernel
+//! supervises has no program there. Instead, the settings of each follow the word `container`. `unlogged` says that preemptions cost
 //! nothing, because the machine has no log.
 #![no_std]
 #![no_main]
@@ -149,14 +149,15 @@ fn main(args: Args) -> u8 {
     net::init(&args);
     let streams = tty::console::init(&args);
     time::watch_power_button();
-    let words: &[&str] = Vec::from_iter(args.line().split_ascii_whitespace()).leak();
+    let words = Vec::from_iter(args.line().split_ascii_whitespace());
     let mut parts = words.splitn(2, |word| *word == "--");
-    let mut sections = parts.next().unwrap_or_default().split(|word| *word == "container").map(Settings);
-    let (settings, containers) = (sections.next().unwrap_or(Settings(&[])), Vec::from_iter(sections));
+    let mut sections = parts.next().unwrap_or_default().split(|word| *word == "container");
+    let settings = Settings::new(&sections.next().unwrap_or_default().join(" "));
+    let containers = Vec::from_iter(sections.map(|words| Settings::new(&words.join(" "))));
     let arguments: Vec<Vec<u8>> = parts.flatten().copied().map(decode).collect();
     let (name, started) = match arguments.first().cloned() {
         Some(program) => (user::text(&program), start(settings, arguments, streams)),
-        None if !containers.is_empty() => ("the containers".into(), start_pod(settings, containers)),
+        None if !containers.is_empty() => ("the containers".into(), start_pod(settings, containers, streams)),
         None => {
             report!("linux: no program to run");
             return NOT_STARTED;
@@ -182,7 +183,7 @@ fn boot(settings: Settings) -> Answer<(Rc<Container>, Rc<Thread>)> {
 }
 
 fn start(settings: Settings, arguments: Vec<Vec<u8>>, mut streams: [Option<Rc<Open>>; 3]) -> Answer<Infallible> {
-    let (container, thread) = boot(settings)?;
+    let (container, thread) = boot(settings.clone())?;
     if net::awaits_lease() {
         operator::serve();
         while net::await_lease().is_err() {
@@ -218,13 +219,12 @@ fn start(settings: Settings, arguments: Vec<Vec<u8>>, mut streams: [Option<Rc<Op
     thread.restart(registers)
 }
 
-/// The first process of a machine with several containers stays in the kernel, and only waits for their ends.
-fn start_pod(settings: Settings, containers: Vec<Settings>) -> Answer<Infallible> {
-    pod::init(containers);
+/// The first process of a machine with supervised containers stays in the kernel, and only waits for their ends.
+fn start_pod(settings: Settings, containers: Vec<Settings>, streams: [Option<Rc<Open>>; 3]) -> Answer<Infallible> {
+    pod::init(containers, streams);
     boot(settings)?;
     operator::begin();
-    pod::run();
-    end(0)
+    end(u32::from(pod::run()) << 8)
 }
 
 /// What the end of a process means for the machine, its container and terminals.
@@ -233,6 +233,7 @@ fn process_ends(process: &Process, status: u32) {
         end(status);
     }
     if process.is_first() {
+        pod::first_process_ends(process, operator::exit_status(status));
         process.namespace.processes().iter().for_each(|other| other.end(SIGKILL));
     }
     if process.id == process.session.get() {

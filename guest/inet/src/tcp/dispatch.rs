@@ -49,7 +49,7 @@ impl Socket {
     }
 
     /// Its own address and its peer's.
-    fn ends(&self) -> (Endpoint, Endpoint) {
+    pub(super) fn ends(&self) -> (Endpoint, Endpoint) {
         (self.local, self.remote.expect("a connection has a peer"))
     }
 }

@@ -20,13 +20,23 @@ pub(crate) struct Listener {
     pub backlog: usize,
     /// Connections that wait for `accept`. As on Linux, there is room for one more than the backlog.
     pub ready: VecDeque<Id>,
-    half_open: BTreeSet<Id>,
+    pub(super) half_open: BTreeSet<Id>,
+    /// Whether it only keeps connections for a [successor](super::succession).
+    pub(super) is_stand_in: bool,
+    /// The connections that it has got from another listener. They leave its backlog free until the queue is empty.
+    pub(super) inherited: usize,
     /// Until when one of its cookies may come back.
-    cookies_until: u64,
+    pub(super) cookies_until: u64,
+}
+
+impl Listener {
+    fn is_full(&self) -> bool {
+        self.ready.len() > self.backlog + self.inherited
+    }
 }
 
 impl Stack {
-    fn listener(&mut self, id: Id) -> Result<&mut Listener> {
+    pub(super) fn listener(&mut self, id: Id) -> Result<&mut Listener> {
         match &mut self.sockets[id].role {
             Role::Listener(listener) => Ok(listener),
             Role::Idle | Role::Connection(_) => Err(Error::Invalid),
@@ -40,19 +50,26 @@ impl Stack {
             self.ensure_port(id)?;
             self.check_port(id, self.sockets[id].local)?;
             self.sockets[id].role = Role::Listener(Box::default());
+            self.inherit(id);
         }
         self.listener(id).map(|listener| listener.backlog = backlog.min(MAX_BACKLOG))
     }
 
     /// Takes the connection that has waited longest.
     pub fn accept(&mut self, id: Id) -> Result<Id> {
-        let accepted = self.listener(id)?.ready.pop_front().ok_or(Error::WouldBlock)?;
+        let listener = self.listener(id)?;
+        let accepted = listener.ready.pop_front().ok_or(Error::WouldBlock)?;
+        if listener.ready.is_empty() {
+            listener.inherited = 0;
+        }
+        self.note_accepted(id);
         self.sockets[accepted].owner = Owner::Program;
         Ok(accepted)
     }
 
     /// Resets the connections that were not accepted.
     pub(crate) fn stop_listening(&mut self, id: Id) {
+        self.note_closed(id);
         let Role::Listener(listener) = core::mem::replace(&mut self.sockets[id].role, Role::Idle) else { return };
         for child in listener.ready.into_iter().chain(listener.half_open) {
             self.sockets[child].owner = Owner::Nobody;
@@ -65,12 +82,12 @@ impl Stack {
         let Incoming { local, remote, segment, device, .. } = *incoming;
         let (now, short, tuple) = (self.ip.now, self.memory.is_short(), Tuple::new(local, remote));
         let target = self.translate_incoming(Protocol::Tcp, local, remote);
-        let Some(id) = target.and_then(|target| self.receiver(Protocol::Tcp, target, remote, device)) else {
-            return false;
-        };
+        let Some(target) = target else { return false };
+        let regular = self.receiver(Protocol::Tcp, target, remote, device);
+        let Some(id) = self.stand_in_for(regular, target, remote, device).or(regular) else { return false };
         let Ok(listener) = self.listener(id) else { return false };
         // While the queue is full, the peer gets no answer and tries again.
-        let full = listener.ready.len() > listener.backlog;
+        let full = listener.is_full();
         match (segment.syn, segment.ack) {
             (Some(_), None) if short => false,
             (Some(offer), None) if !full => {
@@ -143,7 +160,7 @@ impl Stack {
         // The peer answers each repeated SYN, and the last of them comes after 31 s.
         let deferred_until = connection.probed_ns + u64::from(context.options.defer_accept_s.min(30)) * SECOND;
         let deferred = incoming.data.is_empty() && !segment.fin && context.now < deferred_until;
-        deferred || self.listener(id).is_ok_and(|listener| listener.ready.len() > listener.backlog)
+        deferred || self.listener(id).is_ok_and(|listener| listener.is_full())
     }
 
     /// Follows the end of the handshake of a listener's connection.

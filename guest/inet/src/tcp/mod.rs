@@ -12,6 +12,7 @@
 //! | `calls` | what programs do with connections |
 //! | `dispatch` | takes segments to and from connections, and runs their timers |
 //! | `listener`, `cookie` | new connections |
+//! | `succession` | keeps the ports of a service that is replaced |
 //! | `connection` | the state of one; `input`, `output` and `timers` change it |
 //! | `receiver` | received data, and the window |
 //! | `flight` | sent data: what has arrived, and what is lost |
@@ -34,6 +35,7 @@ mod probes;
 mod receiver;
 mod round_trip;
 mod segment;
+mod succession;
 mod timers;
 mod urgent;
 
@@ -44,6 +46,8 @@ pub(crate) use listener::Listener;
 pub use listener::MAX_BACKLOG;
 pub(crate) use members::ADVICE;
 pub use members::{Advice, Members};
+pub use succession::MAX_HOLD_NS;
+pub(crate) use succession::Service;
 
 /// The most bytes that a connection holds in each direction.
 pub const MAX_BUFFER: usize = 4 << 20;

@@ -10,6 +10,7 @@ mod network;
 mod proxied;
 mod routers;
 mod streams;
+mod succession;
 mod transfer;
 mod wraps;
 

@@ -22,6 +22,7 @@
 //! | `stop=` | the number of its stop signal |
 
 mod kept_file;
+mod layer;
 pub mod settings;
 mod tree;
 
@@ -31,13 +32,15 @@ use alloc::vec::Vec;
 use linux_raw_sys::general::{O_WRONLY, SIGTERM};
 use lockstep_runtime::report;
 
+pub use self::layer::Layer;
 pub use self::settings::Settings;
 use self::settings::{fields, parse};
 use self::tree::Mounts;
 use crate::errno::{self, Answer, EINVAL, ENOENT};
 use crate::fs::image::Image;
 use crate::fs::{Dentry, Tree, mode, system};
-use crate::memory::{frames, user};
+use crate::memory::images::{self, Mapped};
+use crate::memory::user;
 use crate::net::names;
 use crate::process::limits::Limit;
 use crate::process::namespace::Namespace;
@@ -58,32 +61,66 @@ pub struct Container {
     is_machine: bool,
 }
 
+/// What a container is made of.
+#[derive(Clone)]
+pub struct Definition {
+    /// See the module.
+    pub settings: Settings,
+    /// The root image that has its files.
+    pub image: Option<Rc<Mapped>>,
+}
+
+impl Definition {
+    /// Whether it has the machine to itself.
+    pub fn is_sole(&self) -> bool {
+        self.settings.first("sole").is_some()
+    }
+
+    /// The name that tells it from the machine's other containers.
+    fn name(&self) -> Option<Vec<u8>> {
+        self.settings.first("name").filter(|_| !self.is_sole())
+    }
+
+    /// Its part of the image.
+    pub fn files(&self) -> Answer<Image> {
+        let whole = Image::new(self.image.clone().ok_or(ENOENT)?);
+        match self.name() {
+            Some(name) => whole.below(&name).ok_or(ENOENT),
+            None => Ok(whole),
+        }
+    }
+}
+
 impl Container {
     /// That of the machine's first process.
     pub fn of_machine(settings: Settings) -> Answer<Rc<Self>> {
-        Self::with_numbers(settings, [system::ROOT, system::DEVICES])
+        let definition = Definition { settings, image: images::of_boot() };
+        Self::with_devices(&definition, Layer::temporary(system::ROOT, definition.files().ok()), system::DEVICES)
     }
 
-    /// Another one, with the files of the image as they were at the boot.
-    pub fn new(settings: Settings) -> Answer<Rc<Self>> {
-        Self::with_numbers(settings, [system::unique(), system::unique()])
+    /// Another one, with this root file system.
+    pub fn new(definition: &Definition, layer: Rc<Layer>) -> Answer<Rc<Self>> {
+        Self::with_devices(definition, layer, system::unique())
     }
 
-    fn with_numbers(settings: Settings, numbers: [u64; 2]) -> Answer<Rc<Self>> {
-        let (mut image, name) =
-            (frames::root_image().map(|(start, bytes)| Image::new(start, bytes)), settings.first("name"));
-        if let Some(name) = &name {
-            image = Some(image.and_then(|image| image.below(name)).ok_or(ENOENT)?);
-        }
-        let root = tree::new(image, numbers, settings.number("shm"))?;
-        let namespace = Namespace::new(user::text(&name.unwrap_or_default()), Some(Tree(root.clone())));
+    /// Another one, whose files are those of the image, and go with it.
+    pub fn temporary(definition: &Definition) -> Answer<Rc<Self>> {
+        Self::new(definition, Layer::temporary(system::unique(), Some(definition.files()?)))
+    }
+
+    /// `devices`: the number of its `/dev`.
+    fn with_devices(definition: &Definition, layer: Rc<Layer>, devices: u64) -> Answer<Rc<Self>> {
+        let settings = definition.settings.clone();
+        let root = tree::new(layer.root.clone(), devices, settings.number("shm"))?;
+        let name = user::text(&definition.name().unwrap_or_default());
+        let namespace = Namespace::new(name, Some(Tree { root: root.clone(), _owner: layer }));
         namespace.opens_all_ports.set(settings.first("all_ports").is_some());
-        Ok(Rc::new(Container { settings, root, namespace, is_machine: numbers[0] == system::ROOT }))
+        Ok(Rc::new(Container { settings, root, namespace, is_machine: devices == system::DEVICES }))
     }
 
     /// Must be called from its first process while that is root. It waits for the disk and the network.
     pub fn set_up(&self) -> Answer<()> {
-        let (settings, root, mut numbers) = (self.settings, &self.root, system::TMPFS);
+        let (settings, root, mut numbers) = (&self.settings, &self.root, system::TMPFS);
         let numbers = core::iter::from_fn(|| if self.is_machine { numbers.next() } else { Some(system::unique()) });
         let mut mounts = Mounts::new(root, settings, numbers)?;
         match self.is_machine {

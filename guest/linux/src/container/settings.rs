@@ -1,25 +1,31 @@
 //! The settings of the command line. In each value, `%` and two hexadecimal digits stand for a byte.
 
+use alloc::rc::Rc;
 use alloc::vec::Vec;
 use core::str::FromStr;
 
 /// Words of the form `NAME=VALUE`.
-#[derive(Clone, Copy)]
-pub struct Settings(pub &'static [&'static str]);
+#[derive(Clone)]
+pub struct Settings(Rc<str>);
 
 impl Settings {
+    /// Those in this line.
+    pub fn new(line: &str) -> Self {
+        Settings(line.into())
+    }
+
     /// The values with this name.
-    pub fn all(self, name: &'static str) -> impl Iterator<Item = Vec<u8>> {
-        self.0.iter().filter_map(move |word| word.strip_prefix(name)?.strip_prefix('=')).map(decode)
+    pub fn all(&self, name: &'static str) -> impl Iterator<Item = Vec<u8>> {
+        self.0.split(' ').filter_map(move |word| word.strip_prefix(name)?.strip_prefix('=')).map(decode)
     }
 
     /// The first of them.
-    pub fn first(self, name: &'static str) -> Option<Vec<u8>> {
+    pub fn first(&self, name: &'static str) -> Option<Vec<u8>> {
         self.all(name).next()
     }
 
     /// The same as a number.
-    pub fn number<T: FromStr>(self, name: &'static str) -> Option<T> {
+    pub fn number<T: FromStr>(&self, name: &'static str) -> Option<T> {
         parse(&self.first(name)?)
     }
 }

@@ -9,7 +9,6 @@ use lockstep_runtime::single::Single;
 use super::kept_file;
 use super::settings::{Settings, fields, parse};
 use crate::errno::{self, Answer, EINVAL, ENODEV, ENOENT, ENOTDIR};
-use crate::fs::image::Image;
 use crate::fs::{self, Change, Context, Dentry, New, Node, TYPE, disk, mode, system};
 use crate::memory::user;
 use crate::process::thread::Thread;
@@ -22,12 +21,12 @@ const STASH: &[u8] = b"/.lockstep/mounts";
 /// The roots of the machine's volumes, in their order on the disk.
 static VOLUMES: Single<Vec<Rc<Dentry>>> = Single::new(Vec::new());
 
-/// Builds what every tree has. `numbers`: those of its root and of `/dev`.
-pub(super) fn new(image: Option<Image>, numbers: [u64; 2], shm_bytes: Option<u64>) -> Answer<Rc<Dentry>> {
-    let root = Dentry::root(fs::memory::new(numbers[0], image, 0o755));
+/// Builds what every tree has. `devices`: the number of its `/dev`.
+pub(super) fn new(root: Rc<dyn Node>, devices: u64, shm_bytes: Option<u64>) -> Answer<Rc<Dentry>> {
+    let root = Dentry::root(root);
     let directory = mode::DIRECTORY | 0o755;
     provide(&root, b"tmp", mode::DIRECTORY | 0o1777, 0)?;
-    let devices = provide(&root, b"dev", directory, 0)?.mount(fs::memory::new(numbers[1], None, 0o755));
+    let devices = provide(&root, b"dev", directory, 0)?.mount(fs::memory::new(devices, None, 0o755));
     provide(&root, b"proc", directory, 0)?.mount(procfs::proc());
     provide(&root, b"sys", directory, 0)?.mount(procfs::sys()).child(b"fs")?.child(b"cgroup")?.mount(procfs::cgroup());
     for (name, major, minor) in [
@@ -135,7 +134,7 @@ pub(super) struct Mounts<'a> {
 
 impl<'a> Mounts<'a> {
     /// Prepares the files of the host, and mounts nothing yet. `numbers`: those for its `tmpfs=`.
-    pub fn new(root: &'a Rc<Dentry>, settings: Settings, numbers: impl Iterator<Item = u64>) -> Answer<Self> {
+    pub fn new(root: &'a Rc<Dentry>, settings: &Settings, numbers: impl Iterator<Item = u64>) -> Answer<Self> {
         let find = |path: &[u8]| paths::find(root, path, true).map(|found| found.node.clone());
         for setting in settings.all("access") {
             let [user, group, permissions, path] = fields(&setting);
@@ -203,7 +202,7 @@ impl<'a> Mounts<'a> {
     }
 
     /// Adds the volumes that the machine has mounted already: all of `volume=`, or those of `share=`.
-    pub fn share_volumes(&mut self, settings: Settings) -> Answer<()> {
+    pub fn share_volumes(&mut self, settings: &Settings) -> Answer<()> {
         let mut share = |slot: Option<usize>, access: &[u8], part: &[u8], directory: &[u8]| {
             let volume = slot.and_then(|slot| VOLUMES.borrow_mut().get(slot).cloned()).ok_or(ENODEV)?;
             // A symbolic link may lead out of the volume.

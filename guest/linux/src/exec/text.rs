@@ -57,9 +57,8 @@ fn rewrite(bytes: &[u8], code_pages: u64) -> Answer<Result<Option<Rewritten>, Er
 
 /// What the root image has for one of its files.
 fn stored(file: &[u8]) -> Option<Record<'static>> {
-    let (start, bytes) = frames::root_image()?;
-    let offset = file.as_ptr() as u64 - DIRECT_MAP - start;
-    Record::find(Image::new(start, bytes).appendix(), offset..offset + file.len() as u64)
+    let (image, offset) = memory::images::containing(file)?;
+    Record::find(Image::new(image).appendix(), offset..offset + file.len() as u64)
 }
 
 impl Text {

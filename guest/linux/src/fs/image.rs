@@ -1,14 +1,18 @@
 //! Reads the root image: an EROFS file system in read-only memory. Supports only what `lockstep image make` writes:
 //! files in whole blocks, without compression. Source: Linux, `fs/erofs/erofs_fs.h`.
 
-use crate::fs::{Extended, TYPE, mode};
-use crate::memory::frames::{DIRECT_MAP, Frame, PAGE};
+use alloc::rc::Rc;
 
-/// The root image.
-#[derive(Clone, Copy, Debug)]
+use crate::fs::{Extended, TYPE, mode};
+use crate::memory::frames::{Frame, PAGE};
+use crate::memory::images::Mapped;
+use crate::memory::pages::Source;
+
+/// A root image. The bytes that it returns last as long as it does.
+#[derive(Clone, Debug)]
 pub struct Image {
     bytes: &'static [u8],
-    start: u64,
+    mapped: Rc<Mapped>,
     /// The inode that counts as its root, if that is not the real one.
     top: Option<u64>,
 }
@@ -26,12 +30,16 @@ pub struct Inode {
     place: u32,
 }
 
+impl PartialEq for Image {
+    fn eq(&self, other: &Self) -> bool {
+        Rc::ptr_eq(&self.mapped, &other.mapped) && self.top == other.top
+    }
+}
+
 impl Image {
-    /// The image at this physical address.
-    pub fn new(start: u64, bytes: u64) -> Self {
-        // SAFETY: the direct map contains the whole image, and nothing writes it.
-        let bytes = unsafe { core::slice::from_raw_parts((DIRECT_MAP + start) as *const u8, bytes as usize) };
-        Image { bytes, start, top: None }
+    /// The image at this place.
+    pub fn new(mapped: Rc<Mapped>) -> Self {
+        Image { bytes: mapped.contents(), mapped, top: None }
     }
 
     /// What it has in this directory of its root.
@@ -118,9 +126,9 @@ impl Image {
         self.bytes.get(at..at + inode.size as usize).expect("the root image is damaged")
     }
 
-    /// The first frame of a file's data.
-    pub fn first_frame(&self, inode: &Inode) -> Frame {
-        Frame(self.start + u64::from(inode.place) * PAGE)
+    /// The pages of a regular file.
+    pub fn source(&self, inode: &Inode) -> Source {
+        Source::Image(Frame(self.mapped.start + u64::from(inode.place) * PAGE), inode.size, self.mapped.clone())
     }
 
     /// The device number of a device file, as for `stat`.

@@ -15,7 +15,7 @@ use super::{Attributes, Change, Condition, Entry, Extended, New, Node, Positione
 use crate::clock;
 use crate::errno::{Answer, EBUSY, EEXIST, ENODATA, ENOENT, ENOMEM, ENOSPC, ENOTDIR, ENOTEMPTY, EPERM, EXDEV};
 use crate::memory::frames::{self, PAGE};
-use crate::memory::pages::{Pages, Quota, Source};
+use crate::memory::pages::{Pages, Quota};
 
 /// The most bytes of names and values in the extended attributes of one file.
 const MOST_EXTENDED: usize = 256 << 10;
@@ -54,8 +54,8 @@ pub struct MemoryNode {
 
 /// Creates a file system from an image, or an empty one. Returns its root directory.
 pub fn new(number: u64, image: Option<Image>, permissions: u32) -> Rc<dyn Node> {
-    let system = System::new(number, image, None);
-    match image {
+    let system = System::new(number, image.clone(), None);
+    match &image {
         Some(image) => system.load(image, image.root()),
         None => system.make_root(permissions),
     }
@@ -67,7 +67,7 @@ pub fn limited(number: u64, permissions: u32, bytes: u64) -> Rc<dyn Node> {
 }
 
 /// Frees all below a directory. A loop does it, because programs can nest them deeper than a kernel stack allows.
-pub(super) fn empty(node: &Rc<dyn Node>) {
+pub fn empty(node: &Rc<dyn Node>) {
     let mut ahead = Vec::from_iter(own(node).ok().and_then(|node| node.this.upgrade()));
     while let Some(node) = ahead.pop() {
         node.system.linked.take();
@@ -117,14 +117,14 @@ impl System {
     }
 
     /// The node for this inode number of the image.
-    fn load(self: &Rc<Self>, image: Image, number: u64) -> Rc<MemoryNode> {
+    fn load(self: &Rc<Self>, image: &Image, number: u64) -> Rc<MemoryNode> {
         if let Some(known) = self.linked.borrow().get(&number) {
             return known.clone();
         }
         let inode = image.inode(number);
         let content = match inode.mode & TYPE {
             mode::DIRECTORY => Content::Directory(RefCell::new(None), number),
-            mode::REGULAR => Content::File(Rc::new(Pages::new(Source::Image(image.first_frame(&inode), inode.size)))),
+            mode::REGULAR => Content::File(Rc::new(Pages::new(image.source(&inode)))),
             mode::LINK => Content::Link(image.data(&inode).to_vec()),
             _ => Content::Special,
         };
@@ -150,7 +150,7 @@ impl System {
 
     /// The entries of this directory of the image.
     fn load_directory(self: &Rc<Self>, number: u64) -> Answer<Entries> {
-        let image = self.image.expect("a directory that is not made here is the image's");
+        let image = self.image.as_ref().expect("a directory that is not made here is the image's");
         let mut entries = Entries::new();
         for (name, number) in image.entries(&image.inode(number)).rev() {
             if !frames::admits(0) {

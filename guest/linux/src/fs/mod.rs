@@ -318,13 +318,18 @@ impl Context {
     }
 }
 
-/// The root of a container's files. When it is dropped, its mounts go, and its own files in memory are freed.
-pub struct Tree(pub Rc<Dentry>);
+/// The root of a container's files. When it is dropped, its mounts go, and their files in memory are freed.
+pub struct Tree {
+    /// Its root directory.
+    pub root: Rc<Dentry>,
+    /// What keeps the files of that directory's file system.
+    pub _owner: Rc<dyn Any>,
+}
 
 impl Drop for Tree {
     fn drop(&mut self) {
         let is_own = |root: &&Rc<Dentry>| root.node.attributes().system >= system::FIRST_UNIQUE;
-        self.0.unmount_all().iter().chain([&self.0]).filter(is_own).for_each(|root| memory::empty(&root.node));
+        self.root.unmount_all().iter().filter(is_own).for_each(|root| memory::empty(&root.node));
     }
 }
 

@@ -6,6 +6,7 @@ pub mod fallible;
 pub mod fault;
 pub mod frames;
 pub mod heap;
+pub mod images;
 pub mod injection;
 pub mod kernel_map;
 pub mod page_map;

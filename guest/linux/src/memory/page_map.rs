@@ -208,6 +208,17 @@ pub(super) fn init() -> u64 {
     unused
 }
 
+/// Adds an attached image to the direct map.
+pub(super) fn map_image(range: Range<u64>) -> Answer<()> {
+    let map = PageMap::kernel();
+    let level3 = read(slot(map.root(), DIRECT_MAP >> TOP_SHIFT));
+    for at in range.step_by(1 << 21) {
+        let level2 = map.table_in(slot(level3, at >> 30))?;
+        write(slot(level2, at >> 21), at | PRESENT | USER | LARGE | NO_EXECUTE);
+    }
+    Ok(())
+}
+
 /// Gives these pages of the image and the devices to all new address spaces. The boot's own map keeps its large pages:
 /// some processors fail if the size of a page changes while their TLB has it.
 pub(super) fn share(pages: impl Iterator<Item = (u64, Mapping)>) {

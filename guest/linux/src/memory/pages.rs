@@ -23,8 +23,8 @@ use crate::memory::shared_code::SharedCode;
 pub enum Source {
     /// Zeros.
     Zero,
-    /// A file of the root image: its first frame, and its size in bytes. The rest of the last page is zero.
-    Image(Frame, u64),
+    /// A file of the root image: its first frame, its size in bytes, and the image. The rest of the last page is zero.
+    Image(Frame, u64, #[expect(dead_code, reason = "it keeps the frames")] Rc<super::images::Mapped>),
     /// Another file's pages, with the contents they have at the first access. That file owns these pages. A range
     /// of them may instead come from the root image, from this frame on.
     Pages(Weak<Pages>, Option<(Range<u64>, Frame)>),
@@ -163,7 +163,7 @@ impl Pages {
     pub fn new(source: Source) -> Self {
         let bytes = match source {
             Source::Zero => 0,
-            Source::Image(_, bytes) | Source::Stored(_, bytes) => bytes,
+            Source::Image(_, bytes, _) | Source::Stored(_, bytes) => bytes,
             Source::Pages(..) => u64::MAX,
         };
         Pages {
@@ -188,8 +188,8 @@ impl Pages {
     /// The first `size` bytes of the file as one slice, if all of them are still in the root image.
     pub fn as_slice(&self, size: u64) -> Option<&'static [u8]> {
         match self.source {
-            Source::Image(start, _) if self.cached.borrow().is_empty() && size <= self.from_source.get() => {
-                // SAFETY: the image's memory is never freed or written.
+            Source::Image(start, ..) if self.cached.borrow().is_empty() && size <= self.from_source.get() => {
+                // SAFETY: the image's memory is never written, and lasts as long as `self`.
                 Some(unsafe { core::slice::from_raw_parts(start.data(), size as usize) })
             }
             _ => None,
@@ -271,7 +271,7 @@ impl Pages {
         }
         let in_source = index * PAGE < self.from_source.get();
         match &self.source {
-            Source::Image(start, _) if in_source => Ok(Some(Frame(start.0 + index * PAGE))),
+            Source::Image(start, ..) if in_source => Ok(Some(Frame(start.0 + index * PAGE))),
             Source::Pages(_, Some((range, first))) if range.contains(&index) => {
                 Ok(Some(Frame(first.0 + (index - range.start) * PAGE)))
             }
@@ -287,7 +287,7 @@ impl Pages {
             (self.cached.try_borrow().ok()?.get(&index).copied(), index * PAGE < self.from_source.get());
         match &self.source {
             _ if cached.is_some() => Some(cached),
-            Source::Image(start, _) if in_source => Some(Some(Frame(start.0 + index * PAGE))),
+            Source::Image(start, ..) if in_source => Some(Some(Frame(start.0 + index * PAGE))),
             Source::Pages(_, Some((range, first))) if range.contains(&index) => {
                 Some(Some(Frame(first.0 + (index - range.start) * PAGE)))
             }
@@ -304,7 +304,7 @@ impl Pages {
 
     /// Whether it is a file of the root image that has this size there, and was never written.
     pub fn is_as_in_image(&self, size: u64) -> bool {
-        matches!(self.source, Source::Image(_, bytes) if bytes == size) && self.changes.get() == 0
+        matches!(self.source, Source::Image(_, bytes, _) if bytes == size) && self.changes.get() == 0
     }
 
     /// The frame of page `index` with a new user, if it is in memory. `shared`: the user must see later writes.

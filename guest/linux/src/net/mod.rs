@@ -22,6 +22,6 @@ mod shutdown;
 pub mod socket;
 pub mod unix;
 
-pub use network::{before_run, inspect, poll, sleep};
+pub use network::{before_run, call, inspect, poll, sleep};
 pub use setup::{await_lease, awaits_lease, init, set_host_name, set_up, write_files};
 pub use shutdown::shut_down;

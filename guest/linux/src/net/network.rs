@@ -174,7 +174,7 @@ pub fn inspect<T>(look: impl FnOnce(&mut Stack) -> T) -> T {
 }
 
 /// Makes a call to the stack, delivers what it sends within the machine, and wakes the sockets that have changed.
-pub(super) fn call<T>(act: impl FnOnce(&mut Stack) -> T) -> T {
+pub fn call<T>(act: impl FnOnce(&mut Stack) -> T) -> T {
     let result = with(|network| {
         network.refresh();
         let result = act(&mut network.stack);

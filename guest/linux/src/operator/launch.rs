@@ -95,7 +95,7 @@ impl Command {
         container: &Container,
         open_streams: impl FnOnce() -> Answer<[Rc<Open>; 3]>,
     ) -> Result<Registers, Failure> {
-        let (settings, process) = (container.settings, process::current());
+        let (settings, process) = (&container.settings, process::current());
         let failed = |what: &str, name: &[u8], error| Failure::to_start(error, format!("{what} {}", user::text(name)));
         let name_of = |variable: &[u8]| variable.split(|&byte| byte == b'=').next().map(<[u8]>::to_vec);
         let mut environment = Vec::from_iter(settings.all("env"));

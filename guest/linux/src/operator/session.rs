@@ -166,7 +166,7 @@ impl Ends {
         let (name, is_new) = (fields.first(field::CONTAINER), fields.first(field::NEW_CONTAINER).is_some());
         let container = match fields.order() {
             Some(_) => machine(),
-            None if is_new => Container::new(pod::settings(name)?).map_err(failed)?,
+            None if is_new => Container::temporary(&pod::definition(name)?).map_err(failed)?,
             None => pod::running(name)?,
         };
         let (own, is_first) = (container.clone(), is_new && fields.order().is_none());
@@ -188,7 +188,8 @@ impl Ends {
             let [input, _, errors] = pipes()?;
             copy::write(path, &input, &errors)?;
         } else if let Some(order) = fields.order() {
-            let answer = pod::obey(order, fields.first(field::CONTAINER), fields.first(field::ARGUMENT))?;
+            let answer =
+                pod::obey(order, fields.first(field::CONTAINER), &Vec::from_iter(fields.all(field::ARGUMENT)))?;
             let written = copy::write_all(&pipes()?[1], answer.as_bytes());
             written.map_err(|error| Failure::to_start(error, "cannot answer".into()))?;
         } else {

@@ -14,6 +14,8 @@ use crate::fs::Tree;
 pub struct Namespace {
     /// The container's name, if the machine has several.
     pub name: String,
+    /// The number that its sockets have in the network's stack, if the kernel supervises it.
+    pub service: Cell<u32>,
     /// The real number of its first process.
     pub first: Cell<u32>,
     /// Its host name. Empty: the default.
@@ -28,7 +30,7 @@ pub struct Namespace {
     pub used_by_ended: Cell<Used>,
     /// Whether the LAN reaches all its sockets.
     pub opens_all_ports: Cell<bool>,
-    /// Set while it runs, if the machine has several containers.
+    /// Set while it runs, if the kernel supervises it.
     pub say: RefCell<Option<Weak<Say>>>,
     /// Its files last as long as its processes.
     _files: Option<Tree>,
@@ -43,6 +45,7 @@ impl Namespace {
         let (host_name, domain_name, conflict, memory_limit_mib, say) = Default::default();
         Rc::new(Namespace {
             name,
+            service: Cell::new(0),
             first: Cell::new(FIRST),
             host_name,
             domain_name,

@@ -173,6 +173,13 @@ pub fn show_containers(text: &str) {
     SHARED.containers_version.fetch_add(1, Relaxed);
 }
 
+/// Lets the host see what is shown now, before it changes again.
+pub fn flush() {
+    if LINE.borrow_mut().has_streams {
+        pv::write(STREAMS_FLUSH, 0);
+    }
+}
+
 /// Whether a client of `exec` has sent a message.
 #[inline]
 pub fn has_message() -> bool {

@@ -110,9 +110,11 @@ fn create(class: Class) -> Answer<Rc<Internet>> {
         _ => return Err(ESOCKTNOSUPPORT),
     };
     let base = Base::new(Class { protocol: number, ..class });
-    let id =
-        call(|stack| stack.open(protocol, v6).inspect(|&id| stack.set_options(id, |options| options.user = base.user)))
-            .map_err(errno)?;
+    let owners = (base.user, namespace::current().service.get());
+    let id = call(|stack| {
+        stack.open(protocol, v6).inspect(|&id| stack.set_options(id, |it| (it.user, it.service) = owners))
+    })
+    .map_err(errno)?;
     if namespace::current().opens_all_ports.get() {
         inspect(|stack| stack.expose(id));
     }
