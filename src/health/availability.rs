@@ -41,7 +41,12 @@ pub(super) fn of_vm(
     let program = vm.program();
     if program.containers.is_empty() {
         let check = vm.runner().and_then(|runner| status_of(&seen.figures, runner)?.health);
-        return vec![(name.clone(), if whole == Availability::Up { of_check(check) } else { whole })];
+        let own = match seen.services.get(name).and_then(|shown| shown.first()) {
+            Some(status) if services::has_failed(status) => Availability::Failing,
+            Some(status) if !status.is_running => Availability::Starting,
+            Some(_) | None => of_check(check),
+        };
+        return vec![(name.clone(), if whole == Availability::Up { own } else { whole })];
     }
     let project = services::project(vm).unwrap_or_else(|| name.clone());
     let of_container = |container: &String| {

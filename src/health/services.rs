@@ -15,11 +15,11 @@ pub(super) fn project(vm: &Vm) -> Option<String> {
     Some(vm.program().own_service()?.project.clone())
 }
 
-/// What the kernels of shared VMs say about their services, by VM.
+/// What the kernels say about the services that they supervise, by VM.
 pub(super) async fn ask(view: &View, figures: &Figures, timeout: Duration) -> BTreeMap<String, Vec<ServiceStatus>> {
     let questions = view.vms.iter().map(async |(name, vm)| {
-        let runner =
-            vm.runner().filter(|runner| status_of(figures, runner).is_some() && !vm.program().containers.is_empty())?;
+        let has_services = !vm.program().containers.is_empty() || vm.program().is_supervised();
+        let runner = vm.runner().filter(|runner| status_of(figures, runner).is_some() && has_services)?;
         Some((name.clone(), runner.port().status(timeout).await.ok()?.services))
     });
     futures_util::future::join_all(Vec::from_iter(questions)).await.into_iter().flatten().collect()
@@ -62,6 +62,6 @@ pub(super) fn are_up(vm: &Vm, figures: &Figures, shown: &[ServiceStatus]) -> BTr
             .collect();
     };
     let passes = |health: Option<Health>| health.is_none_or(|health| health == Health::Healthy);
-    let own = own.zip(status_of(figures, runner).map(|status| passes(status.health)));
+    let own = own.zip(status_of(figures, runner).map(|it| passes(it.health) && shown.iter().all(|it| it.is_running)));
     shown.iter().map(|it| (it.name.clone(), it.is_running && passes(it.health))).chain(own).collect()
 }

@@ -58,7 +58,7 @@ pub enum Until {
 /// The error of a guest that cannot boot, or has ended by itself before it had run for [`STARTED_AFTER`].
 #[derive(Debug, thiserror::Error)]
 #[error("{what}. {advice}")]
-pub(crate) struct NotStarted {
+pub struct NotStarted {
     /// What has happened.
     pub what: String,
     advice: String,
@@ -247,6 +247,9 @@ impl Managed {
                         safe_mode::warn(name, vm).await;
                     }
                     if has_arrived && !is_young {
+                        if boots && until == Until::AsSpecified {
+                            check_sole_service(name, vm).await?;
+                        }
                         if boots && until == Until::AsSpecified && !self.is_quiet {
                             addresses::announce(name, vm).await?;
                         }
@@ -273,6 +276,15 @@ impl Managed {
 /// What a replica says of its guest. Its record changes before that starts, and only when the last outputs have left.
 pub(super) async fn guest_state(runner: &Replica) -> Option<GuestState> {
     Some(runner.port().status(REPLICA_TIMEOUT).await.ok()?.guest)
+}
+
+/// Fails if the only service of a guest that has just booted has ended. The kernel restarts it, so the VM runs on.
+async fn check_sole_service(name: &str, vm: &Vm) -> Result<(), NotStarted> {
+    let Some(runner) = vm.runner().filter(|_| vm.program().sole_restart.is_some()) else { return Ok(()) };
+    let services = runner.port().status(REPLICA_TIMEOUT).await.map(|status| status.services).unwrap_or_default();
+    let Some(service) = services.first().filter(|service| service.ends_in_a_row > 0) else { return Ok(()) };
+    let what = format!("`{name}` has {}", service.end.as_deref().unwrap_or("ended"));
+    Err(NotStarted { what, advice: "Its restart policy starts it again".into() })
 }
 
 /// Whether a replica says that its guest has started, and not ended.

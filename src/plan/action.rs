@@ -7,7 +7,7 @@ use std::time::Duration;
 use lockstep_hypervisor::net::user::publish::Ports;
 
 use super::state::Link;
-use crate::{DirectoryCopy, Move, Phase};
+use crate::{DirectoryCopy, Move, Phase, Replacement};
 
 /// What one step does.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,6 +37,8 @@ pub enum OnVm {
     Defer { changes: Vec<String> },
     /// Gives it its settings. `sole`: its service, unless it is to be a pod.
     Update { sole: Option<String>, changes: Vec<String>, volumes: Vec<String>, effect: Effect },
+    /// Records that its guest has got the settings of its next boot in place. `replaces_any`: earlier steps did that.
+    Commit { replaces_any: bool },
     /// It has its settings, and runs or is about to.
     Keep,
     /// Boots a pod without starting a service.
@@ -58,8 +60,10 @@ pub enum Effect {
     Live,
     /// It is down, and boots with them.
     Boot,
+    /// It runs on, and loses some containers. Later steps replace others.
+    InPlace(Replacement),
     /// These services stop, and it boots again.
-    Reboot(Vec<String>),
+    Reboot { stopped: Vec<String>, why: String },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,6 +73,12 @@ pub enum OnService {
     Restart {
         grace: Duration,
         why: Option<String>,
+    },
+    /// Gives the service the settings and files of its VM's next boot, while that runs on. `starts`: even if it is down.
+    Replace {
+        grace: Duration,
+        before: Before,
+        starts: bool,
     },
     /// Restarts the service if one of these, which only Docker decides about, has started anew.
     Follow {
@@ -300,7 +310,7 @@ impl Action {
     /// Whether the step stops a service, or deletes, renames or overwrites something that the user has.
     pub fn is_destructive(&self) -> bool {
         match self {
-            Action::Vm(_, OnVm::Update { effect, .. }) => matches!(effect, Effect::Reboot(_)),
+            Action::Vm(_, OnVm::Update { effect, .. }) => matches!(effect, Effect::Reboot { .. } | Effect::InPlace(_)),
             Action::Vm(_, action) => matches!(action, OnVm::ReleasePorts(_) | OnVm::Stop { .. } | OnVm::Remove { .. }),
             Action::Service(.., action) => !matches!(action, OnService::Start(_)),
             Action::Storage(OnStorage::Claim { renames }) => !renames.is_empty(),

@@ -11,6 +11,7 @@
 //! | `admission` | refuses a VM that could not boot |
 //! | `order` | arranges starts and stops by their dependencies |
 //! | `up`, `start`, `down`, `moves`, `rollback` | the plans of the commands |
+//! | `in_place` | whether a change needs a boot |
 //! | `preview` | a plan in the user's words |
 //! | `words` | lists of names in messages |
 //! | `stages` | has an executor run the steps in their order |
@@ -21,6 +22,7 @@ extern crate lockstep_hypervisor;
 mod action;
 mod admission;
 mod down;
+mod in_place;
 mod moves;
 mod options;
 mod order;
@@ -48,6 +50,7 @@ use lockstep_compose::Project;
 use lockstep_spec::VmSpec;
 
 pub use self::action::*;
+pub use self::in_place::Replacement;
 pub use self::moves::{Leaving, abandon_move, rest_of_departure, scope_of_departure, to_docker, undo_arrival};
 pub use self::options::*;
 pub use self::preview::{Line, Preview};
@@ -113,8 +116,8 @@ impl Edge {
 /// What commands for existing services know beyond [`Observed`].
 #[derive(Clone, Debug, Default)]
 pub struct Local {
-    /// For each VM whose copies of the host's files are old, a path that has changed.
-    pub changed_files: BTreeMap<String, String>,
+    /// For each VM whose copies of the host's files are old, a path that has changed, and the services that it concerns.
+    pub changed_files: BTreeMap<String, (String, Vec<String>)>,
     /// For each service, the volumes for the `VOLUME`s of the image that this computer has for it.
     pub image_volumes: BTreeMap<String, Vec<String>>,
     /// The names of Docker's volumes.

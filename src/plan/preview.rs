@@ -101,8 +101,14 @@ impl Preview {
                 self.add_each("create", "volume", volumes);
                 match (sole, effect) {
                     (Some(service), Effect::Boot) => self.add("start", "service", service, explained(changes)),
-                    (Some(service), Effect::Reboot(_)) => self.add("restart", "service", service, explained(changes)),
-                    (None, Effect::Reboot(_)) => self.add("restart", "VM", vm, explained(changes)),
+                    (_, Effect::Reboot { why, .. }) => {
+                        let (kind, name) = sole.as_ref().map_or(("VM", vm), |service| ("service", service));
+                        self.add("restart", kind, name, explained(changes).chain([format!("the VM boots: {why}")]));
+                    }
+                    (_, Effect::InPlace(replacement)) => {
+                        self.add("update", "VM", vm, explained(changes).chain(["it runs on".into()]));
+                        self.add_each("remove", "service", &replacement.removed);
+                    }
                     (_, Effect::Live | Effect::Boot) if changes.is_empty() => {}
                     (_, Effect::Boot) => self.add("update", "VM", vm, explained(changes)),
                     (_, Effect::Live) => self.add("update", "VM", vm, explained(changes).chain(["it runs on".into()])),
@@ -115,7 +121,7 @@ impl Preview {
             OnVm::Remove { services, why, .. } => {
                 self.add("remove", "VM", vm, has(services).into_iter().chain(why.map(String::from)));
             }
-            OnVm::Keep | OnVm::Boot | OnVm::List { is_news: false } | OnVm::CheckPorts => {}
+            OnVm::Commit { .. } | OnVm::Keep | OnVm::Boot | OnVm::List { is_news: false } | OnVm::CheckPorts => {}
         }
     }
 
@@ -124,6 +130,12 @@ impl Preview {
             OnService::Start(Before::Down) => self.add("start", "service", service, None),
             OnService::Start(Before::Interrupted) => {
                 self.add("restart", "service", service, [format!("its VM `{vm}` boots")]);
+            }
+            OnService::Replace { before: Before::Running, .. } => {
+                self.add("restart", "service", service, ["its new clients wait meanwhile".into()]);
+            }
+            OnService::Replace { starts, .. } => {
+                self.add(if *starts { "start" } else { "update" }, "service", service, None)
             }
             OnService::Restart { why, .. } => self.add("restart", "service", service, why.clone()),
             OnService::Follow { leaders, is_expected: true, .. } => {

@@ -1,15 +1,16 @@
 //! The plans of `start` and `restart`. Services keep their settings, and get the host's files as they are now.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::ensure;
 use lockstep_cluster::local_system::invocation::COMPOSE;
+use lockstep_spec::VmSpec;
 
 use super::admission::Standby;
 use super::order::Started;
 use super::{Action, Before, Edge, Guard, InDocker, Local, OnProject, OnService, OnVm, Planner, Scope, Warning};
-use crate::{Selection, grace_of, services_of};
+use crate::{Replacement, Selection, grace_of, services_of};
 
 /// `Some`: the services stop first, within this time or else their own.
 type Restart = Option<Option<Duration>>;
@@ -25,7 +26,7 @@ impl Planner<'_> {
     ) -> anyhow::Result<()> {
         let vms = scope.vms(self.project, &self.seen)?;
         let selection = self.check_existing(named, scope, &vms)?;
-        let mut booted = BTreeSet::new();
+        let (mut booted, mut renewed) = (BTreeSet::new(), BTreeMap::new());
         for vm in BTreeSet::from_iter(vms.iter().map(|(vm, _)| vm)) {
             let services = Vec::from_iter(vms.iter().filter(|it| it.0 == *vm).map(|it| it.1.clone()));
             if restart.is_some() {
@@ -34,7 +35,11 @@ impl Planner<'_> {
             } else {
                 self.check_not_lost(vm)?;
             }
-            if let Some(path) = local.changed_files.get(vm) {
+            if let Some(replaced) = self.renew_in_place(vm, &services, local, restart)? {
+                renewed.insert(vm.clone(), replaced);
+                continue;
+            }
+            if let Some((path, _)) = local.changed_files.get(vm) {
                 self.renew_files(vm, &services, path, restart)?;
             }
             let (state, spec) = (self.state_of(vm)?, self.spec_of(vm)?.at_next_boot());
@@ -47,9 +52,10 @@ impl Planner<'_> {
             local.changed_files.contains_key(vm)
                 || self.spec_of(vm).is_ok_and(|spec| !spec.has_same_image(&spec.at_next_boot()))
         };
-        let is_expected = booted.iter().any(has_new_image);
-        self.then(OnProject::Guard { guard: Guard::Boots { vms: booted.clone(), services: vms.clone() }, is_expected });
-        self.start_in_order(&selection, &vms, booted, restart)?;
+        let guarded = BTreeSet::from_iter(booted.iter().chain(renewed.keys().filter(|vm| has_new_image(vm))).cloned());
+        let is_expected = guarded.iter().any(has_new_image);
+        self.then(OnProject::Guard { guard: Guard::Boots { vms: guarded, services: vms.clone() }, is_expected });
+        self.start_in_order(&selection, &vms, (booted, &renewed), restart)?;
         self.record_interrupted(|all| all.retain(|service| !selection.protected.contains(service)));
         self.then(OnProject::EndUpdate { is_whole: false });
         if !selection.in_docker.is_empty() {
@@ -93,7 +99,41 @@ impl Planner<'_> {
         Ok(selection)
     }
 
-    /// Gives a VM new copies of the host's files. Only a boot brings them, so a pod in which others run keeps the old.
+    /// If a VM's guest can take the host's present files while it runs, returns the services that get some.
+    fn renew_in_place(
+        &mut self,
+        vm: &str,
+        services: &[String],
+        local: &Local,
+        restart: Restart,
+    ) -> anyhow::Result<Option<Vec<String>>> {
+        let (old, next) = (self.spec_of(vm)?, self.spec_of(vm)?.at_next_boot());
+        let instances = |spec: &VmSpec| Vec::from_iter(services.iter().map(|it| spec.container(it)?.program.instance));
+        // Other changes that wait in the record take a boot, or an `up`.
+        if self.seen.is_down(self.state_of(vm)?)
+            || instances(old) != instances(&next)
+            || old.versions().keys().ne(next.versions().keys())
+        {
+            return Ok(None);
+        }
+        let Ok(Replacement { mut replaced, .. }) = self.replacement(vm, &next)? else { return Ok(None) };
+        if let Some((path, changed)) = local.changed_files.get(vm) {
+            let kept = |name: &String| next.container(name).map(|it| it.program.kept_files).unwrap_or_default();
+            let has_it = |name: &String, volume: &str| kept(name).iter().any(|theirs| theirs.volume == volume);
+            let is_shared = |name: &String| {
+                kept(name).iter().any(|own| next.versions().keys().any(|it| it != name && has_it(it, &own.volume)))
+            };
+            if changed.iter().any(is_shared) {
+                return Ok(None);
+            }
+            self.then(Action::Vm(vm.into(), OnVm::RenewFiles { path: path.clone() }));
+            replaced.extend(changed.iter().cloned());
+        }
+        replaced.retain(|name| services.contains(name) && (restart.is_some() || !self.seen.is_active(vm, name)));
+        Ok(Some(replaced))
+    }
+
+    /// Gives a VM new copies of the host's files by a boot, so a pod in which others run keeps the old.
     fn renew_files(&mut self, vm: &str, services: &[String], path: &str, restart: Restart) -> anyhow::Result<()> {
         let state = self.state_of(vm)?;
         let (members, is_pod) = (services_of(self.project, state), !state.program().containers.is_empty());
@@ -115,12 +155,12 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// `unplaced`: the VMs that boot.
+    /// `unplaced`: the VMs that boot. `renewed`: by VM, the services that get new files in place.
     fn start_in_order(
         &mut self,
         selection: &Selection,
         vms: &BTreeSet<(String, String)>,
-        mut unplaced: BTreeSet<String>,
+        (mut unplaced, renewed): (BTreeSet<String>, &BTreeMap<String, Vec<String>>),
         restart: Restart,
     ) -> anyhow::Result<()> {
         let running = BTreeSet::from_iter(vms.iter().filter(|(vm, service)| self.seen.is_active(vm, service)));
@@ -143,15 +183,24 @@ impl Planner<'_> {
                 if unplaced.remove(vm) {
                     self.place(vm, &self.spec_of(vm)?.at_next_boot(), Standby::MayComeLater)?;
                 }
+                let grace = grace_of(self.project, service, restart.flatten());
+                let before = if running.contains(entry) { Before::Running } else { Before::Down };
                 let action = match restart {
-                    Some(grace) => OnService::Restart { grace: grace_of(self.project, service, grace), why: None },
-                    None => OnService::Start(if running.contains(entry) { Before::Running } else { Before::Down }),
+                    _ if renewed.get(vm).is_some_and(|replaced| replaced.contains(service)) => {
+                        OnService::Replace { grace, before, starts: true }
+                    }
+                    Some(_) => OnService::Restart { grace, why: None },
+                    None => OnService::Start(before),
                 };
                 let after = self.after_dependencies(service, &started, awaited);
                 let step = self.add(Action::Service(vm.clone(), service.clone(), action), after);
                 let step = self.add(Action::Vm(vm.clone(), OnVm::CheckPorts), vec![Edge::required(step)]);
                 started.insert(service.clone(), step);
             }
+        }
+        for (vm, replaced) in renewed.iter().filter(|(_, replaced)| !replaced.is_empty()) {
+            let after = replaced.iter().map(|service| Edge { step: started[service], is_required: false });
+            self.add(Action::Vm(vm.clone(), OnVm::Commit { replaces_any: true }), after.collect());
         }
         Ok(())
     }

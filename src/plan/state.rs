@@ -23,6 +23,8 @@ pub struct Observed {
     pub networks: Vec<Network>,
     /// For each pod whose kernel has answered, its services that run or are about to.
     pub active: BTreeMap<String, BTreeSet<String>>,
+    /// For each VM whose kernel replaces its containers and has answered, their versions.
+    pub versions: BTreeMap<String, lockstep_spec::supervised::Versions>,
     /// The services that an earlier `up` has stopped for the change of another, and not started again.
     pub interrupted: BTreeSet<String>,
     /// How long each VM may take to end at a shutdown, in ms, unless that is the default.

@@ -14,7 +14,7 @@ use lockstep_spec::{VmSpec, difference};
 use super::admission::Standby;
 use super::{
     Action, Effect, Guard, InDocker, InMove, Leaving, Moves, Observed, OnProject, OnStorage, OnVm, Plan, Planner,
-    Schedule, Wanted, WantedVm,
+    Replacement, Schedule, Wanted, WantedVm,
 };
 use crate::{Up, grace_of, is_left_out, needlessly_limited, services_of};
 
@@ -411,18 +411,23 @@ impl<'a> UpPlanner<'a> {
             return Ok(Treatment::AsRecorded);
         }
         let next = old.until_boot_of(&vm.spec);
+        let is_outdated = self.planner.outdated(name, &vm.spec).is_some_and(|it| it != Replacement::default());
         let effect = if seen.is_down(state) {
             Effect::Boot
         } else if vm.defers_boot {
             return Ok(differences(&old.at_next_boot(), &vm.spec).map_or(Treatment::Keep, Treatment::Defer));
-        } else if next.next_boot.is_some() {
+        } else if next.next_boot.is_some() || is_outdated {
             let running = state.program().containers.iter().map(|container| container.name.clone());
             let members = if state.program().containers.is_empty() {
                 services_of(self.planner.project, state)
             } else {
                 running.collect()
             };
-            Effect::Reboot(members.into_iter().filter(|service| seen.is_active(name, service)).collect())
+            let stopped = members.into_iter().filter(|service| seen.is_active(name, service)).collect();
+            match self.planner.replacement(name, &vm.spec)? {
+                Ok(replacement) => Effect::InPlace(replacement),
+                Err(why) => Effect::Reboot { stopped, why },
+            }
         } else if next.with_gateway_label() == *old {
             return Ok(Treatment::Keep);
         } else {

@@ -32,7 +32,8 @@ impl Stack<'_> {
             return Ok(Some(ended.filter(|_| !is_pod).and_then(|end| exit_code(end)).unwrap_or(KILLED)));
         }
         // Its host may just have died.
-        let status = if is_pod { self.status(&vm, service).await.ok() } else { None };
+        let status =
+            if is_pod || state.program().sole_restart.is_some() { self.status(&vm, service).await.ok() } else { None };
         Ok(status.filter(|it| it.ends_in_a_row > 0 || it.phase == Phase::Exited).map(|it| it.exit_status))
     }
 

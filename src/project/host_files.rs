@@ -25,8 +25,8 @@ pub(crate) struct Renewal {
     files: Tree,
     /// One that has changed.
     pub path: PathBuf,
-    /// The services that mount them.
-    services: Vec<String>,
+    /// The services whose files have changed.
+    pub services: Vec<String>,
 }
 
 /// Replaces the root image `old`.
@@ -65,8 +65,8 @@ pub(super) fn take_sources(project: &Project, service: &Service, root: &mut Prog
 }
 
 impl Stack<'_> {
-    /// The VM's next root image, the same with today's files for these services, and a path at which they differ.
-    async fn changed_files(&self, vm: &str, services: &[String]) -> anyhow::Result<Option<(Image, Tree, PathBuf)>> {
+    /// The VM's next root image with today's files for these services, if any have changed.
+    async fn changed_files(&self, vm: &str, services: &[String]) -> anyhow::Result<Option<Renewal>> {
         let spec = self.managed.specified(vm)?.0.is.at_next_boot();
         let guest = spec.guest.as_ref().context("it has no guest")?;
         let mut parts = ProgramRoot::all(&spec)?;
@@ -79,7 +79,7 @@ impl Stack<'_> {
             .retain(|it| it.service.as_ref().is_some_and(|name| services.contains(name)) && !it.mounts.host.is_empty());
         let Some(image) = guest.image.clone().filter(|_| !parts.is_empty()) else { return Ok(None) };
         let file = root_here(&*self.managed.view()?, guest, image.id).await?;
-        let (mut whole, mut changed) = (lockstep_machine::image::open(&file)?.1, None);
+        let (mut whole, mut changed, mut services) = (lockstep_machine::image::open(&file)?.1, None, Vec::new());
         for part @ ProgramRoot { directory, mounts, covered, .. } in &parts {
             let old = part.files(&whole)?;
             let mut new = old.clone();
@@ -88,11 +88,12 @@ impl Stack<'_> {
                 let mut sources = mounts.host.iter().rev();
                 let source = sources.find(|it| path.to_string_lossy().contains(&it.target)).map(|it| it.source.clone());
                 changed = Some(source.unwrap_or(path));
+                services.extend(part.service.clone());
                 whole.clear(directory);
                 whole.graft(directory, &new, ROOT);
             }
         }
-        Ok(changed.map(|path| (image, whole, path)))
+        Ok(changed.map(|path| Renewal { image, files: whole, path, services }))
     }
 
     /// What gives the cluster's files the mounts of these services. Otherwise a later `up` without the folder would undo them.
@@ -109,18 +110,18 @@ impl Stack<'_> {
         }
         let changed = self.changed_files(vm, services).await;
         let warn = |error: &anyhow::Error| note!("warning: `{vm}` keeps its copies of the host's files: {error:#}");
-        let (image, files, path) = changed.inspect_err(warn).ok()??;
+        let renewal = changed.inspect_err(warn).ok()??;
         if let Err(error) = self.update_of_mounts(services).await {
-            note!("warning: `{vm}` keeps its copy of {}: {error:#}", path.display());
+            note!("warning: `{vm}` keeps its copy of {}: {error:#}", renewal.path.display());
             return None;
         }
-        Some(Renewal { image, files, path, services: services.into() })
+        Some(renewal)
     }
 
     /// Lets the next boot of a VM have the files of these services as they are now. Returns whether any have changed.
     pub(super) async fn renew_files_now(&self, vm: &str, services: &[String]) -> anyhow::Result<bool> {
-        let Some((image, files, path)) = self.changed_files(vm, services).await? else { return Ok(false) };
-        self.renew_files(vm, &Renewal { image, files, path, services: services.into() }).await.map(|()| true)
+        let Some(renewal) = self.changed_files(vm, services).await? else { return Ok(false) };
+        self.renew_files(vm, &renewal).await.map(|()| true)
     }
 
     /// Lets the next boot of a VM have the new copies.

@@ -11,7 +11,7 @@ use lockstep_docker::api::exit_code;
 use lockstep_hypervisor::output::print;
 use lockstep_hypervisor::process::GRACE;
 use lockstep_operations::lifecycle;
-use lockstep_operations::orders::Until;
+use lockstep_operations::orders::{NotStarted, Until};
 use lockstep_operations::protect::BeforeWrite;
 use lockstep_operations::update::stop_quietly;
 
@@ -59,7 +59,8 @@ impl Stack<'_> {
             );
             return Ok(print(&format!("{vm}: has ended with status 0\n"))?);
         }
-        if placement.ends_in_a_row() == 0 || placement.boot_error.is_some() {
+        let is_restarted = error.is::<NotStarted>() && self.state_of(vm)?.runner().is_some();
+        if (placement.ends_in_a_row() == 0 && !is_restarted) || placement.boot_error.is_some() {
             return Err(error);
         }
         note!("warning: {error:#}");

@@ -27,7 +27,7 @@ use lockstep_image::container::Config;
 use lockstep_image::reference::Reference;
 use lockstep_image::store::Pulled;
 use lockstep_machine::machine::cpu::Cpu;
-use lockstep_operations::protect::{Change, Mode, NamedRoot, Request};
+use lockstep_operations::protect::{Change, Mode, NamedRoot, Request, Services};
 use lockstep_operations::volumes;
 use lockstep_spec::address::{OpenPorts, is_only_at};
 use lockstep_spec::boot::{DEFAULT_MIB, LEAST_MIB, Root, Unkept};
@@ -83,6 +83,8 @@ pub struct Settings<'a> {
     restart: Restart,
     /// The id of a VM for one command. Such a VM never replaces another one of its name.
     one_off_id: Option<u32>,
+    /// With this, the VM's kernel supervises its containers from its next boot on.
+    pub services: Option<Services>,
     /// Where they differ from what the files ask for.
     pub notices: Vec<String>,
 }
@@ -380,6 +382,7 @@ impl<'a> Settings<'a> {
             kept_image: None,
             withheld: None,
             one_off_id: None,
+            services: None,
             notices,
             restart: service.restart,
         })
@@ -485,6 +488,7 @@ impl<'a> Settings<'a> {
         let image = NamedRoot::Container(self.service.image.parse()?);
         request.root = Some(self.assembled.clone().map_or(image, NamedRoot::Assembled));
         request.mounts = self.launch.options.program.mounts()?;
+        request.services.clone_from(&self.services);
         if self.kept_image.is_some() {
             (request.root, request.mounts.host) = Default::default();
         }

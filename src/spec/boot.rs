@@ -90,9 +90,10 @@ impl Options {
     /// Prepares the boot of a Linux program or a pod. `words`: the program and its arguments, or those of the image's
     /// entry point. `disk`: the number of sectors of each disk image.
     pub fn boot(&self, root: Root, words: &[String], disk: &[u64], unkept: Unkept) -> anyhow::Result<LinuxBoot> {
-        match self.program.containers.is_empty() {
-            true => self.program.boot_alone(&self.vm, root, words, disk, unkept),
-            false => self.program.boot_pod(&self.vm, root, disk),
+        match (self.program.containers.is_empty(), &self.program.instance) {
+            (true, None) => self.program.boot_alone(&self.vm, root, words, disk, unkept),
+            (true, Some(_)) => self.program.as_pod(words)?.boot_pod(&self.vm, root, disk, true),
+            (false, _) => self.program.boot_pod(&self.vm, root, disk, false),
         }
     }
 }
@@ -205,7 +206,7 @@ impl Program {
         environment.extend(self.hostname.iter().map(|name| format!("HOSTNAME={name}")));
         if !self.is_container {
             environment.extend(std::env::var("TERM").map(|terminal| format!("TERM={terminal}")));
-        } else if std::io::stdin().is_terminal() {
+        } else if self.instance.is_none() && std::io::stdin().is_terminal() {
             // An image may not know this host's terminal.
             environment.push("TERM=xterm".into());
         }

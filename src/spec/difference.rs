@@ -19,6 +19,7 @@ const FILES: &str = "image files";
 
 /// A line for each setting that differs. What waits for the next boot of `old` does not count as its setting.
 pub fn between(old: &VmSpec, new: &VmSpec) -> Vec<String> {
+    let (old_versions, new_versions) = (old.versions(), new.versions());
     let [old, new] = [old, new].map(settings);
     let names: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
     let line = |name: &String| match (old.get(name), new.get(name)) {
@@ -32,7 +33,8 @@ pub fn between(old: &VmSpec, new: &VmSpec) -> Vec<String> {
     };
     // A new container image implies new files.
     let has_new_origin = old.get(ORIGIN) != new.get(ORIGIN);
-    names.into_iter().filter(|name| !has_new_origin || *name != FILES).filter_map(line).collect()
+    let lines = Vec::from_iter(names.into_iter().filter(|name| !has_new_origin || *name != FILES).filter_map(line));
+    if lines.is_empty() && old_versions != new_versions { vec!["container: created anew".into()] } else { lines }
 }
 
 /// The differences between two specifications, in a few words.
@@ -57,8 +59,11 @@ pub(super) fn kinds(old: &VmSpec, new: &VmSpec) -> Vec<&'static str> {
         let word = name.split(' ').next().unwrap_or_default();
         KINDS.iter().find(|(_, words)| words.contains(&word)).map_or(OPTIONS, |(kind, _)| *kind)
     };
+    let is_recreated = old.versions() != new.versions();
     let [old, new] = [old, new].map(settings);
-    let changed = BTreeSet::from_iter(old.keys().chain(new.keys()).filter(|it| old.get(*it) != new.get(*it)).map(kind));
+    let mut changed =
+        BTreeSet::from_iter(old.keys().chain(new.keys()).filter(|it| old.get(*it) != new.get(*it)).map(kind));
+    changed.extend((changed.is_empty() && is_recreated).then_some(OPTIONS));
     KINDS.into_iter().map(|(kind, _)| kind).filter(|kind| changed.contains(kind)).collect()
 }
 
@@ -90,6 +95,10 @@ fn add_options(mut options: Options, settings: &mut Settings) {
     let program = &mut options.program;
     for Variable { name, value } in std::mem::take(&mut program.env) {
         settings.insert(format!("variable {name}"), (format!("{value:?}"), false));
+    }
+    // These follow from the other settings.
+    for (_, own) in program.services_mut() {
+        (own.instance, own.image_digest, own.files_digest, own.sole_restart) = Default::default();
     }
     for mut container in std::mem::take(&mut program.containers) {
         add_fields(&format!("{}: ", container.name), container.settings(), settings);

@@ -11,6 +11,7 @@
 //! | [`protection`] | the quorum of a log, and which methods, logs and disks go together |
 //! | [`boot`], [`root_files`] | turn the options into a root image and the kernel's command line |
 //! | `pod` | the same for a guest with several containers |
+//! | [`supervised`] | the containers that a kernel replaces, and which changes need a boot instead |
 //! | [`kernel`] | the same for a guest with a stock kernel |
 //! | [`stored`] | the record of a [`VmSpec`]. No other module knows its words |
 //! | [`difference`] | says how two specifications differ |
@@ -38,6 +39,7 @@ pub mod program;
 pub mod protection;
 pub mod root_files;
 pub mod stored;
+pub mod supervised;
 pub mod vm;
 
 use std::collections::{BTreeMap, BTreeSet};

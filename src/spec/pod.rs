@@ -109,6 +109,8 @@ impl Program {
             let access = if share.read_only { "ro" } else { "rw" };
             settings.push(("share", format!("{slot}:{access}:{}:{}", share.part, share.directory)));
         }
+        settings.extend(program.instance.iter().map(|instance| ("instance", instance.clone())));
+        settings.extend(program.version().map(|version| ("version", version)));
         for other in &self.containers {
             let names = [&other.name].into_iter().chain(&other.program.hostname);
             settings.extend(names.map(|name| ("neighbour", name.clone())));
@@ -136,19 +138,38 @@ impl Program {
         self.containers.iter().flat_map(Container::dependencies).any(|dependency| dependency == ("completed", name))
     }
 
-    pub(super) fn boot_pod(&self, vm: &VmSettings, root: Root, disk: &[u64]) -> anyhow::Result<LinuxBoot> {
+    /// A container's words of the kernel's command line. One that `is_sole` has the whole image.
+    pub(super) fn words_of(&self, container: &Container, image: &Tree, is_sole: bool) -> anyhow::Result<String> {
+        let (name, mut own) = (&container.name, Tree::default());
+        if !is_sole {
+            let directory = image.find(&Path::new("/").join(name));
+            own.graft(Path::new("/"), image, directory.with_context(|| format!("the root image lacks `{name}`"))?);
+        }
+        let mut settings = match is_sole {
+            true => self.settings_of(container, image)?,
+            false => self.settings_of(container, &own).with_context(|| format!("service `{name}`"))?,
+        };
+        if is_sole {
+            settings.retain(|(name, _)| *name != "neighbour");
+            settings.push(("sole", "1".into()));
+        }
+        Ok(Vec::from_iter(settings.iter().map(|(name, value)| format!("{name}={}", encode(value)))).join(" "))
+    }
+
+    pub(super) fn boot_pod(
+        &self,
+        vm: &VmSettings,
+        root: Root,
+        disk: &[u64],
+        is_sole: bool,
+    ) -> anyhow::Result<LinuxBoot> {
         let Root::Image(path) = root else { bail!("several services need their root image (--root)") };
         let ((root, image), mounts) = (lockstep_machine::image::open(path)?, self.mounts()?);
         ensure!(mounts.named.len() == disk.len(), "the guest's disk lacks its volumes (--volume)");
         let mut command_line = self.machine_line(vm, &mounts, disk);
         command_line += if self.sees_clients { " clients=1" } else { "" };
         for container in &self.containers {
-            let (name, mut files) = (&container.name, Tree::default());
-            let directory = image.find(&Path::new("/").join(name));
-            files.graft(Path::new("/"), &image, directory.with_context(|| format!("the root image lacks `{name}`"))?);
-            let settings = self.settings_of(container, &files).with_context(|| format!("service `{name}`"))?;
-            command_line += " container";
-            command_line.extend(settings.iter().map(|(name, value)| format!(" {name}={}", encode(value))));
+            command_line += &format!(" container {}", self.words_of(container, &image, is_sole)?);
         }
         Ok(LinuxBoot { root, command_line: command_line + " --" })
     }

@@ -77,8 +77,12 @@ pub struct Program {
     /// The identity of a service's container, whose files last as long as it stays the same. With it, the guest's kernel
     /// restarts and replaces the container without a boot.
     pub instance: Option<String>,
-    /// A digest of the host's files that such a container has, without their times.
+    /// A digest of that container's image.
+    pub image_digest: Option<String>,
+    /// A digest of the host's files that it has, without their times.
     pub files_digest: Option<String>,
+    /// Its [restart policy](Container::restart), if it is the only one in its VM.
+    pub sole_restart: Option<String>,
     /// If there are any, it is a pod, and they run in its place.
     pub containers: Vec<Container>,
     /// The names of those that start when it boots.
@@ -150,7 +154,9 @@ impl Table for Program {
             host_aliases,
             docker_sockets,
             instance,
+            image_digest,
             files_digest,
+            sole_restart,
             containers,
             started,
         } = self;
@@ -195,7 +201,9 @@ impl Table for Program {
             Setting::shown_dependent("host-gateway", host_aliases),
             Setting::shown_dependent("docker-socket", docker_sockets),
             Setting::dependent("instance", instance),
+            Setting::dependent("image-digest", image_digest),
             Setting::dependent("files-digest", files_digest),
+            Setting::shown_dependent("sole-restart", sole_restart),
         ]
     }
 }

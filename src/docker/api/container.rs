@@ -109,7 +109,8 @@ impl Observation {
         }
         let (runner, spec) = (vm.runner()?, &vm.spec.as_ref()?.is);
         let is_pod = !spec.guest.as_ref()?.program().containers.is_empty();
-        let records_suffice = !is_pod && !row.services.iter().any(|it| it.has_health_check);
+        let is_supervised = is_pod || spec.program().is_supervised();
+        let records_suffice = !is_supervised && !row.services.iter().any(|it| it.has_health_check);
         let by_records = || records_suffice.then(|| self.next(row, |_| (State::Running(None), None, None)));
         if records_suffice && self.answered_in == Some(vm.generation()) && spec.address().is_none() {
             return by_records();
@@ -123,7 +124,9 @@ impl Observation {
                 State::Running(health.or(listing.has_health_check.then_some(Health::Starting)))
             };
             match status.services.iter().find(|it| it.name == listing.service) {
-                Some(it) if it.is_running => (running(it.health), it.started_ns.or(booted_ns), None),
+                Some(it) if it.is_running => {
+                    (running(if is_pod { it.health } else { status.health }), it.started_ns.or(booted_ns), None)
+                }
                 Some(it) => {
                     let state = if it.is_restarting { State::Restarting } else { State::Exited };
                     (state, it.started_ns, it.end.as_deref().and_then(exit_code))

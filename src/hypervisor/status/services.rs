@@ -1,4 +1,4 @@
-//! The services that share a VM, as its kernel shows them.
+//! The services that a VM's kernel supervises, as it shows them.
 
 use lockstep_abi::exec::pod::{self, Phase};
 use lockstep_machine::os::clock::wall_clock_ns;

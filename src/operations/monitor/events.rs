@@ -62,7 +62,7 @@ impl Events {
         let history = on_a_thread(move || Ok(RecentEvents::read(&*arbiter.events(&name)?)?.1.events)).await;
         let history = history.with_context(|| format!("the events of `{}` cannot be read now", vm.name))?;
         // The status comes second, so that it is never older than an end in the history.
-        let status = if vm.is_pod() { vm.status().await } else { None };
+        let status = if vm.is_pod() || vm.vm.program().is_supervised() { vm.status().await } else { None };
         Ok(Observed { images: vm.images.clone(), is_pod: vm.is_pod(), history, status })
     }
 

@@ -14,11 +14,14 @@ use lockstep_spec::program::Program;
 use lockstep_spec::root_files::{keep_sources, stashed, warn_of_data_in_memory, with_host_files};
 use lockstep_spec::{Guest, Image, VmSpec};
 
-use super::{NamedRoot, Request, unchanged};
+use super::{NamedRoot, Request, instances, unchanged};
 
 impl Request<'_> {
-    /// Sets the image of `spec`. It stays that of the `earlier` one, unless the request names an image or files.
+    /// Sets the image of `spec`. It stays that of the `earlier` one, unless the request names an image or files. The
+    /// instances of its containers depend on it.
     pub(super) async fn choose_image(&self, view: &View, earlier: VmSpec, spec: &mut VmSpec) -> anyhow::Result<()> {
+        instances::carry_over(&earlier, spec);
+        self.avoid_boot(view, spec);
         if self.chosen.get().is_none()
             && let Some(made) = self.make_image(view, earlier.clone(), spec).await?
         {
@@ -30,7 +33,7 @@ impl Request<'_> {
                 keep_sources(spec, &earlier);
             }
         }
-        Ok(())
+        self.renew_instances(view, (&earlier, spec), self.chosen.get().map(|(_, file)| file.as_path())).await
     }
 
     /// The image that the hosts need for `spec`, and its file. `None`: they have it, or there is none.

@@ -7,6 +7,7 @@ mod conflicts;
 mod defaults;
 mod found;
 mod image;
+mod instances;
 mod modes;
 pub mod saved;
 mod unchanged;
@@ -34,6 +35,7 @@ pub use self::conflicts::{check_conflicts, check_holder};
 pub use self::defaults::is_too_small_for_logs;
 use self::found::Found;
 pub use self::image::send;
+pub use self::instances::Services;
 use self::modes::Records;
 use super::networks::{Reading, readmit};
 use super::orders::Managed;
@@ -118,6 +120,8 @@ pub struct Request<'a> {
     pub primary: Option<&'a str>,
     /// The host of the standby.
     pub standby: Option<&'a str>,
+    /// The services, if the change gives a VM those of Compose's files.
+    pub services: Option<Services>,
     /// The root image with its file, from an earlier attempt or a preview.
     chosen: OnceLock<(Image, PathBuf)>,
     /// Set once the hosts have that.
@@ -165,6 +169,7 @@ impl<'a> Request<'a> {
             restart_policy,
             primary,
             standby,
+            services: None,
             chosen: OnceLock::new(),
             sent,
             is_previewed: false,

@@ -19,6 +19,8 @@ struct Starts {
     settings: BTreeMap<String, Option<usize>>,
     /// The services that run, and that no treatment stops.
     running: BTreeSet<String>,
+    /// For each VM that gets its settings in place, the services that are replaced.
+    replaced: BTreeMap<String, Vec<String>>,
     started: Started,
     /// The services that start anew.
     booted: BTreeSet<String>,
@@ -33,11 +35,16 @@ impl UpPlanner<'_> {
             let treatment = self.treatment(vm)?;
             let running = vm.services.iter().filter(|service| self.planner.seen.is_active(&vm.name, service));
             match &treatment {
-                Treatment::Update { effect: Effect::Reboot(stopped), .. } => {
+                Treatment::Update { effect: Effect::Reboot { stopped, why }, .. } => {
                     if stopped.len() > 1 {
-                        self.planner.warn(format!("the change boots `{}`, and so all of {}", vm.name, listed(stopped)));
+                        let (vm, stopped) = (&vm.name, listed(stopped));
+                        self.planner.warn(format!("the change boots `{vm}`, and so all of {stopped}: {why}"));
                     }
                     self.displaced.extend(stopped.iter().cloned());
+                }
+                Treatment::Update { effect: Effect::InPlace(replacement), .. } => {
+                    starts.running.extend(running.cloned());
+                    starts.replaced.insert(vm.name.clone(), replacement.replaced.clone());
                 }
                 _ => starts.running.extend(running.cloned()),
             }
@@ -69,6 +76,9 @@ impl UpPlanner<'_> {
                 self.start_service(service, &mut starts)?;
             }
         }
+        for vm in &wanted.vms {
+            self.complete_replacement(vm, &mut starts)?;
+        }
         for vm in wanted.vms.iter().filter(|vm| !self.created.contains(&vm.name) && !vm.is_listed) {
             // A VM that has gone back to its old version keeps its old labels.
             let after =
@@ -87,6 +97,30 @@ impl UpPlanner<'_> {
         Ok(())
     }
 
+    /// Replaces the outdated services that the command does not start, and then lets the record say so.
+    fn complete_replacement(&mut self, vm: &WantedVm, starts: &mut Starts) -> anyhow::Result<()> {
+        let Some(replaced) = starts.replaced.get(&vm.name).cloned() else { return Ok(()) };
+        let settings = Vec::from_iter(self.give_settings(vm, &[], starts)?.map(Edge::required));
+        let mut after = settings.clone();
+        for service in &replaced {
+            let step = starts.started.get(service).copied().unwrap_or_else(|| {
+                let action = self.replace(service, false, starts);
+                self.planner.add(Action::Service(vm.name.clone(), service.clone(), action), settings.clone())
+            });
+            after.push(Edge { step, is_required: false });
+        }
+        self.planner.add(Action::Vm(vm.name.clone(), OnVm::Commit { replaces_any: !replaced.is_empty() }), after);
+        Ok(())
+    }
+
+    fn replace(&self, service: &String, is_started: bool, starts: &Starts) -> OnService {
+        OnService::Replace {
+            grace: grace_of(self.planner.project, service, self.options.grace),
+            before: if starts.running.contains(service) { Before::Running } else { Before::Down },
+            starts: is_started,
+        }
+    }
+
     /// The step that gives a VM its settings, if it needs one. Only the first call adds it.
     fn give_settings(&mut self, vm: &WantedVm, after: &[Edge], starts: &mut Starts) -> anyhow::Result<Option<usize>> {
         let name = &vm.name;
@@ -103,9 +137,11 @@ impl UpPlanner<'_> {
             Treatment::Defer(changes) => Some(OnVm::Defer { changes }),
             Treatment::Update { changes, volumes, effect } => {
                 match effect {
-                    Effect::Live => {}
+                    Effect::Live | Effect::InPlace(_) => {}
                     Effect::Boot => self.planner.place(name, &vm.spec, Standby::MayComeLater)?,
-                    Effect::Reboot(_) => self.planner.place(name, &vm.spec, self.planner.standby_for_update(name)?)?,
+                    Effect::Reboot { .. } => {
+                        self.planner.place(name, &vm.spec, self.planner.standby_for_update(name)?)?
+                    }
                 }
                 let sole = (!vm.is_pod()).then(|| vm.services[0].clone());
                 Some(OnVm::Update { sole, changes, volumes, effect })
@@ -128,7 +164,9 @@ impl UpPlanner<'_> {
         let (certain, undecided): (Vec<_>, Vec<_>) = leaders
             .filter(|name| starts.booted.contains(*name) || starts.undecided.contains_key(*name))
             .partition(|name| starts.booted.contains(*name));
-        let action = if !starts.running.contains(service) {
+        let action = if starts.replaced.get(&vm.name).is_some_and(|replaced| replaced.contains(service)) {
+            self.replace(service, true, starts)
+        } else if !starts.running.contains(service) {
             OnService::Start(if self.displaced.contains(service) { Before::Interrupted } else { Before::Down })
         } else if self.options.is_recreated(service) {
             OnService::Restart { grace, why: Some("--force-recreate".into()) }

@@ -2,13 +2,14 @@
 //!
 //! | module | what is in it |
 //! | --- | --- |
-//! | `vms`, `update` | the steps for VMs and their services |
+//! | `vms`, `update`, `in_place` | the steps for VMs and their services |
 //! | `records` | those for volumes, networks, snapshots and the project's records |
 //! | `containers` | those for the services in Docker |
 //! | `moves` | those of moves |
 //! | `readiness` | `up --wait` |
 
 mod containers;
+mod in_place;
 mod moves;
 mod readiness;
 mod records;
@@ -53,6 +54,8 @@ pub(crate) struct Applier<'a> {
     booted: RefCell<BTreeSet<String>>,
     /// By VM.
     pods: RefCell<BTreeMap<String, PodUpdate>>,
+    /// By VM.
+    replacements: RefCell<BTreeMap<String, in_place::Progress>>,
 }
 
 /// Prints the warnings of a plan.
@@ -74,7 +77,21 @@ pub(crate) async fn warn(stack: &Stack<'_>, plan: &Plan) -> anyhow::Result<()> {
 impl<'a> Applier<'a> {
     pub fn new(stack: &'a Stack<'a>, lock: &'a ProjectLock) -> Self {
         let (up, moving, rollback, renewals, safeguard, stand_ins, new_volumes, booted, pods) = Default::default();
-        Applier { stack, lock, up, moving, rollback, renewals, safeguard, stand_ins, new_volumes, booted, pods }
+        let replacements = RefCell::default();
+        Applier {
+            stack,
+            lock,
+            up,
+            moving,
+            rollback,
+            renewals,
+            safeguard,
+            stand_ins,
+            new_volumes,
+            booted,
+            pods,
+            replacements,
+        }
     }
 
     /// Applies a plan whose warnings were printed. It ends at once if another command takes the lock.

@@ -20,7 +20,7 @@ impl Applier<'_> {
         let (stack, managed) = (self.stack, &self.stack.managed);
         match action {
             OnVm::Update { .. } if self.up()?.targets.settings_of(vm)?.file_volumes().is_empty() => {}
-            OnVm::Update { effect: Effect::Reboot(_), .. } | OnVm::Remove { .. } => {
+            OnVm::Update { effect: Effect::Reboot { .. }, .. } | OnVm::Remove { .. } => {
                 old_guests::save(stack, vm, None).await?;
             }
             OnVm::Stop { .. } => old_guests::save_for_restart(stack, vm, None).await?,
@@ -41,6 +41,8 @@ impl Applier<'_> {
                 let new = managed.specified(vm)?.0.is;
                 if self.up()?.targets.options.skips_start { Ok(()) } else { print_changes(vm, &old, &new).map(drop) }
             }
+            OnVm::Update { effect: Effect::InPlace(it), .. } => self.begin_replacement(vm, &it.removed).await,
+            OnVm::Commit { replaces_any } => self.commit(vm, *replaces_any).await,
             OnVm::Update { sole: Some(service), .. } => self.update_alone(vm, service).await,
             OnVm::Update { sole: None, .. } => {
                 self.update_pod(vm).await?;
@@ -56,7 +58,7 @@ impl Applier<'_> {
     }
 
     /// Writes the settings of a VM without booting it.
-    async fn write(&self, vm: &str, mode: Mode) -> anyhow::Result<()> {
+    pub(super) async fn write(&self, vm: &str, mode: Mode) -> anyhow::Result<()> {
         let (up, managed) = (self.up()?, &self.stack.managed);
         let request = up.request(vm, mode)?.guarded_by(self.stack.safeguard.get());
         let written = managed.write(async |managed| request.write(managed).await).await;
@@ -100,6 +102,7 @@ impl Applier<'_> {
         }
         match action {
             OnService::Start(_) => self.start(vm, service, None).await,
+            OnService::Replace { grace, starts, .. } => self.replace(vm, service, *grace, *starts).await,
             OnService::Restart { grace, .. } => self.start(vm, service, Some(*grace)).await,
             OnService::Follow { leaders, grace, .. } => {
                 let follows = leaders.iter().any(|leader| self.booted.borrow().contains(leader));
@@ -119,6 +122,9 @@ impl Applier<'_> {
     /// With a `restart`, a service that runs has so much time to end first.
     async fn start(&self, vm: &str, service: &str, restart: Option<Duration>) -> anyhow::Result<()> {
         if let Some(grace) = restart {
+            if self.stack.restarts_in_place(vm)? {
+                return self.stack.restart_container(vm, service, grace).await;
+            }
             old_guests::save_for_restart(self.stack, vm, Some(service)).await?;
             self.stack.life_cycle(vm)?.interrupt(service, grace).await?;
         }

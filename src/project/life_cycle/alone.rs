@@ -1,10 +1,10 @@
-//! A service that is the program of its VM. It starts with a boot, and the VM ends with it.
+//! A service that is the program of its VM. It starts with a boot, and the VM ends when it stays down.
 
 use std::time::Duration;
 
 use anyhow::bail;
 use async_trait::async_trait;
-use lockstep_abi::exec::pod::SIGNAL;
+use lockstep_abi::exec::pod::{Phase, SIGNAL};
 use lockstep_cluster::local_system::invocation::COMPOSE;
 use lockstep_cluster::state::replica_status::REPLICA_TIMEOUT;
 use lockstep_compose::Condition;
@@ -15,7 +15,8 @@ use lockstep_hypervisor::status::Health;
 use nix::libc::{SIGKILL, SIGSTOP};
 use tokio::sync::OwnedMutexGuard;
 
-use super::{Inspect, LifeCycle, Listed, Program, Stack, Vm, VmState, check_vm};
+use super::{Inspect, LifeCycle, Listed, MAX_ENDS, Program, Stack, Vm, VmState, check_vm};
+use crate::listing::State;
 
 /// The grace period of a guest that does not kill its program. With none, its cache would not be written back.
 const LEAST_GRACE: Duration = Duration::from_millis(1);
@@ -55,6 +56,10 @@ impl Inspect for Alone<'_> {
             return Ok(false);
         };
         let Ok(status) = runner.port().status(REPLICA_TIMEOUT).await else { return Ok(false) };
+        if let Some(own) = status.services.first().filter(|own| !own.is_running) {
+            let end = own.end.as_ref().filter(|_| own.ends_in_a_row >= MAX_ENDS);
+            return end.map_or(Ok(false), |end| bail!("`{}` keeps ending: it has {end} ({COMPOSE} logs)", self.vm));
+        }
         match (condition, status.health) {
             (Condition::Healthy, Some(Health::Unhealthy)) => {
                 bail!("`{}` is unhealthy ({COMPOSE} logs)", self.vm)
@@ -64,8 +69,13 @@ impl Inspect for Alone<'_> {
         }
     }
 
-    async fn describe(&self, _: &mut [Listed], _: VmState, _: bool) {
-        // The VM's entry is the service's.
+    async fn describe(&self, entries: &mut [Listed], _: VmState, _: bool) {
+        // The VM's entry is the service's, unless the kernel is between two of its runs.
+        let is_supervised = self.stack.state_of(self.vm).is_ok_and(|state| state.program().is_supervised());
+        for entry in entries.iter_mut().filter(|entry| is_supervised && entry.state == State::Running) {
+            let status = self.stack.status(self.vm, &entry.service).await;
+            status.iter().filter(|it| it.phase != Phase::Running).for_each(|status| entry.of_container(status));
+        }
     }
 }
 

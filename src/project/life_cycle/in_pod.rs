@@ -46,7 +46,7 @@ fn container_meets(status: &pod::Status, condition: Condition) -> anyhow::Result
 
 impl Listed {
     /// Takes what a pod's kernel says of this service.
-    fn of_container(&mut self, status: &pod::Status) {
+    pub(super) fn of_container(&mut self, status: &pod::Status) {
         (self.state, self.status) = match status.phase {
             Phase::Created => (State::Created, "created".into()),
             Phase::Starting => (State::Restarting, "starting".into()),
@@ -123,7 +123,7 @@ impl LifeCycle for InPod<'_> {
     async fn start(&self, service: &str, turn: OwnedMutexGuard<()>) -> anyhow::Result<()> {
         self.stack.boot_pod(self.vm).await?;
         drop(turn);
-        self.stack.start_container(self.vm, service).await.map(drop)
+        self.stack.start_container(self.vm, service).await
     }
 
     async fn interrupt(&self, service: &str, grace: Duration) -> anyhow::Result<()> {

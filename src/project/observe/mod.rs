@@ -15,6 +15,7 @@ use lockstep_image::reference::Reference;
 use lockstep_operations::{lifecycle, networks};
 use lockstep_plan::{Container, Local, Observed, Order, Scope, together};
 use lockstep_service::image_volumes;
+use lockstep_spec::supervised::Versions;
 use lockstep_store::catalogue::Known;
 use tokio::time::timeout;
 
@@ -53,7 +54,7 @@ pub(crate) async fn observe(stack: &Stack<'_>, scope: &Scope, intent: Intent) ->
     }
     let starting_in_docker = if intent == Intent::Start { &scope.in_docker[..] } else { &[] };
     let owner = stack.owner();
-    let (known, mut interrupted, stop_timeouts, has_schedule, has_files, record, recorded, containers, leaving, active) =
+    let (known, mut interrupted, stop_timeouts, has_schedule, has_files, record, recorded, containers, leaving, guests) =
         tokio::try_join!(
             async { Ok(Known::read(lockstep_arbiter::catalogue::over(sessions.clone())).await?) },
             async { interrupted(stack).read().await },
@@ -64,7 +65,7 @@ pub(crate) async fn observe(stack: &Stack<'_>, scope: &Scope, intent: Intent) ->
             stack.recorded_in_docker(),
             stack.containers(&scope.in_docker),
             Box::pin(stack.leaving(starting_in_docker)),
-            async { Ok(active_services(stack, &vms, intent).await) },
+            async { Ok(tokio::join!(active_services(stack, &vms, intent), versions(stack, &vms, intent))) },
         )?;
     let container = |(service, it): (String, lockstep_docker::client::Container)| Container {
         service,
@@ -78,7 +79,8 @@ pub(crate) async fn observe(stack: &Stack<'_>, scope: &Scope, intent: Intent) ->
         is_lone: stack.lone.is_some(),
         catalogue: known.newest().catalogue.clone(),
         networks,
-        active,
+        active: guests.0,
+        versions: guests.1,
         interrupted: interrupted.remove(name).unwrap_or_default(),
         stop_timeouts,
         has_schedule,
@@ -99,9 +101,21 @@ async fn active_services(
 ) -> BTreeMap<String, BTreeSet<String>> {
     let limit = if intent == Intent::Stop { TIMEOUT_BEFORE_STOP } else { pod::ANSWER_TIMEOUT };
     let ask = async |vm: &String| {
-        stack.state_of(vm).ok().filter(|state| state.runner().is_some() && !state.program().containers.is_empty())?;
+        stack.state_of(vm).ok().filter(|state| pod::may_answer(state) && !state.program().containers.is_empty())?;
         let all = timeout(limit, stack.statuses(vm)).await.ok()?.ok()?;
         Some((vm.clone(), all.into_iter().filter(|it| !pod::is_at_rest(it)).map(|it| it.name).collect()))
+    };
+    join_all(vms.iter().map(ask)).await.into_iter().flatten().collect()
+}
+
+/// For each of these VMs whose kernel replaces containers and answers, their versions.
+async fn versions(stack: &Stack<'_>, vms: &BTreeSet<String>, intent: Intent) -> BTreeMap<String, Versions> {
+    let ask = async |vm: &String| {
+        stack
+            .state_of(vm)
+            .ok()
+            .filter(|it| intent == Intent::Start && pod::may_answer(it) && it.program().is_supervised())?;
+        Some((vm.clone(), timeout(pod::ANSWER_TIMEOUT, stack.pod(vm).versions()).await.ok()?.ok()?))
     };
     join_all(vms.iter().map(ask)).await.into_iter().flatten().collect()
 }
@@ -141,7 +155,9 @@ pub(crate) async fn local(
                 let spec = stack.managed.specified(vm)?.0.is;
                 stack.check_ports_are_free(&services[0], spec.publish.clone(), spec.address()).await?;
                 if let Some(renewal) = stack.renewal(vm, &services).await {
-                    local.changed_files.insert(vm.clone(), renewal.path.display().to_string());
+                    local
+                        .changed_files
+                        .insert(vm.clone(), (renewal.path.display().to_string(), renewal.services.clone()));
                     renewals.insert(vm.clone(), renewal);
                 }
             }

@@ -13,10 +13,10 @@ use lockstep_cluster::state::Vm;
 use lockstep_compose::{Condition, Group, Project, PullPolicy, Service};
 use lockstep_hypervisor::net::user::publish::Ports;
 use lockstep_operations::lone;
-use lockstep_operations::protect::{Mode, Preview, Request};
+use lockstep_operations::protect::{Mode, Preview, Request, Services};
 use lockstep_plan::{Observed, Schedule, Scope, Selection, Up, Wanted, WantedVm, listed, together};
 use lockstep_service::images::Images;
-use lockstep_service::names::group_of;
+use lockstep_service::names::{group_of, vm_name};
 use lockstep_service::settings::Settings;
 use lockstep_service::settings::check::check;
 use lockstep_spec::mounts::NamedVolume;
@@ -324,7 +324,22 @@ impl<'a> Targets<'a> {
             settings.notices.extend(notice);
             self.pods.push(settings);
         }
+        let descriptions = Vec::from_iter(self.vms().map(|settings| self.describe(&settings.vm)));
+        let vms = self.services.iter_mut().filter(|settings| !settings.is_container()).chain(&mut self.pods);
+        vms.zip(descriptions).for_each(|(settings, services)| settings.services = Some(services));
         Ok(())
+    }
+
+    /// What decides about the instances of a VM's containers.
+    fn describe(&self, vm: &str) -> Services {
+        let names = || self.members(vm).map(|member| member.service.name.clone());
+        let others = self.project.services.values().filter(|service| vm_name(self.project, service) != vm);
+        let foreign = others.flat_map(|service| &service.volumes).map(|used| &self.project.volumes[&used.volume].name);
+        Services {
+            images: names().zip(self.members(vm).map(|member| member.image().0.digest.to_string())).collect(),
+            recreated: names().filter(|name| self.options.is_recreated(name)).collect(),
+            foreign_volumes: foreign.cloned().collect(),
+        }
     }
 
     fn choose_ports(&mut self, seen: &Observed) -> anyhow::Result<()> {

@@ -54,8 +54,20 @@ impl Order<'_> {
         hosts: watch::Receiver<Vec<String>>,
         within: Duration,
     ) -> Result<String, OrderError> {
+        self.give_with(&[], vm, hosts, within).await
+    }
+
+    /// The same for an order with `more` arguments.
+    pub async fn give_with(
+        self,
+        more: &[&str],
+        vm: Option<&str>,
+        hosts: watch::Receiver<Vec<String>>,
+        within: Duration,
+    ) -> Result<String, OrderError> {
         let (argument, (_wish, wishes)) = (self.argument.to_string(), watch::channel(Wishes::default()));
         let mut fields = vec![(field::ORDER, self.verb.as_bytes()), (field::ARGUMENT, argument.as_bytes())];
+        fields.extend(more.iter().map(|argument| (field::ARGUMENT, argument.as_bytes())));
         fields.extend((!self.container.is_empty()).then_some((field::CONTAINER, self.container.as_bytes())));
         let Process { mut output, mut is_open, task, .. } = Process::start(vm, hosts, fields, wishes, HOST_TIMEOUT)?;
         let _abort = AbortOnDrop(task.abort_handle());
