@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use lockstep_abi::exec::pod::Phase;
-use lockstep_docker::api::exit_code;
+use lockstep_cluster::records::placement::exit_code;
 use lockstep_plan::is_job;
 
 use super::{Stack, pod};

@@ -3,6 +3,7 @@
 //!
 //! A placement does not decide which host may run the VM. The VM's register does, and the placement follows it.
 
+use lockstep_machine::machine::run::PANIC_STATUS;
 use lockstep_spec::document::{Document, UnknownFields, VERSION};
 use lockstep_spec::{RestartPolicy, VmSpec};
 use serde::{Deserialize, Serialize};
@@ -136,12 +137,24 @@ impl Document for Placement {
     }
 }
 
+/// Records and replicas of all releases give an end only as text.
+pub fn exit_code(end: &str) -> Option<u8> {
+    let rest =
+        ["the guest ended with code ", "exited with status "].iter().find_map(|start| end.strip_prefix(start))?;
+    rest.split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
+}
+
 impl Placement {
     /// Whether the guest has ended, and the agents are to boot the next one.
     pub fn is_to_restart(&self, spec: &VmSpec) -> bool {
         let is_wanted = match spec.restart_policy {
             None => self.crashes > 0,
-            Some(RestartPolicy::AtMost(most)) => self.crashes > 0 && (self.restarts < most || spec.next_boot.is_some()),
+            Some(RestartPolicy::AtMost(most)) => {
+                // A kernel that restarts its service ends with that one's status when the policy is used up.
+                let status = self.ended.as_deref().and_then(exit_code).filter(|status| *status != PANIC_STATUS);
+                let is_used_up = self.restarts >= most || (spec.program().sole_restart.is_some() && status.is_some());
+                self.crashes > 0 && (!is_used_up || spec.next_boot.is_some())
+            }
             Some(RestartPolicy::Always) => self.ends_in_a_row() > 0,
         };
         is_wanted && self.ended.is_some() && spec.restarts()

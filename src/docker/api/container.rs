@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use lockstep_cluster::records::listings::{Listing, Row};
+use lockstep_cluster::records::placement::exit_code;
 use lockstep_cluster::state::Vm;
 use lockstep_hypervisor::net::user::publish::Ports;
 use lockstep_hypervisor::status::{Health, Role};
@@ -60,13 +61,6 @@ pub struct Container {
 /// An ID in Docker's form.
 pub fn id_of(text: &str) -> String {
     [0, 1].map(|seed| format!("{:032x}", xxh3_128_with_seed(text.as_bytes(), seed))).concat()
-}
-
-/// Records and replicas of all releases give an end only as text.
-pub fn exit_code(end: &str) -> Option<u8> {
-    let rest =
-        ["the guest ended with code ", "exited with status "].iter().find_map(|start| end.strip_prefix(start))?;
-    rest.split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
 }
 
 /// The services of one VM at one moment.

@@ -27,7 +27,6 @@ use lockstep_hypervisor::net::user::docker::Server;
 use lockstep_os::task;
 use tokio::sync::Semaphore;
 
-pub use self::container::exit_code;
 use self::inventory::Inventory;
 
 /// Further connections of a guest wait.

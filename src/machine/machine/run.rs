@@ -52,6 +52,7 @@ mod incident;
 mod preempt;
 mod state;
 
+pub use hang::PANIC_STATUS;
 use preempt::Next;
 
 /// Why a machine cannot be created.

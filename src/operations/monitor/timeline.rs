@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use lockstep_cluster::records::history::KEPT;
-use lockstep_docker::api::exit_code;
+use lockstep_cluster::records::placement::exit_code;
 use lockstep_docker::client::ServiceEvent;
 use lockstep_hypervisor::host::events::{Event, What};
 use lockstep_hypervisor::status::Status;

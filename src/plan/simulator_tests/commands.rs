@@ -58,6 +58,7 @@ fn observe(world: &World, project: &Project, scope: &Scope) -> Observed {
         catalogue: world.catalogue.clone(),
         networks: world.networks.iter().map(network).collect(),
         active: answering.map(|vm| (vm.clone(), world.running.get(vm).cloned().unwrap_or_default())).collect(),
+        versions: world.versions.iter().filter(|it| !it.1.is_empty()).map(|it| (it.0.clone(), it.1.clone())).collect(),
         interrupted: world.interrupted.clone(),
         stop_timeouts: world.stop_timeouts.clone(),
         has_schedule: false,
@@ -99,7 +100,7 @@ fn wanted(world: &World, project: &Project, options: &Up) -> anyhow::Result<Want
         members.entry(vm_name(project, service)).or_default().push(service.name.clone());
     }
     let vm = |(name, services): (String, Vec<String>)| WantedVm {
-        spec: files::spec(project, &name, &services, world.spec(&name).ok().as_ref()),
+        spec: files::spec(world, project, &name, &services),
         is_listed: world.listed.contains(&name),
         name,
         services,

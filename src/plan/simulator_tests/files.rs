@@ -15,6 +15,7 @@ use lockstep_spec::program::{Container, Program, ServiceId};
 use lockstep_spec::{Guest, Image, VmSpec};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::world::World;
 use crate::test_project::test_project;
 
 pub struct Random(pub u64);
@@ -102,12 +103,15 @@ impl Files {
     }
 }
 
-/// The specification of a VM with these services, as a request makes it of the `earlier` one.
-pub fn spec(project: &Project, vm: &str, services: &[String], earlier: Option<&VmSpec>) -> VmSpec {
+/// The specification of a VM with these services, as a request makes it of its record.
+pub fn spec(world: &World, project: &Project, vm: &str, services: &[String]) -> VmSpec {
+    let (earlier, instance) = (world.spec(vm).ok(), |image: &String| world.replaces_containers.then(|| image.clone()));
+    let earlier = earlier.as_ref();
     let services = Vec::from_iter(services.iter().map(|name| &project.services[name]));
     let container = |name: &String, image: &String| Container {
         name: name.clone(),
         image: Some(image.clone()),
+        program: Program { instance: instance(image), ..Program::default() },
         ..Container::default()
     };
     let mount = |name: &String| WrittenMount::named(&volume_of(name), &format!("/{name}"), false, None).unwrap();
@@ -117,6 +121,7 @@ pub fn spec(project: &Project, vm: &str, services: &[String], earlier: Option<&V
         containers: services.iter().filter(|_| is_pod).map(|it| container(&it.name, &it.image)).collect(),
         volumes: services.iter().map(|service| mount(&service.name)).collect(),
         started: earlier.filter(|_| is_pod).map(|spec| spec.next_program().started.clone()).unwrap_or_default(),
+        instance: instance(&services[0].image).filter(|_| !is_pod),
         ..Program::default()
     };
     let images = String::from_iter(services.iter().map(|service| service.image.as_str()));

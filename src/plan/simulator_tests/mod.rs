@@ -74,6 +74,7 @@ fn check_converged(world: &World, project: &Project, command: &Command) -> anyho
 /// Returns how many interruptions it has tried.
 fn simulate(seed: u64, skips: fn(&Action) -> bool) -> anyhow::Result<usize> {
     let (mut random, mut world, mut interruptions) = (Random(seed), World::new(1 << 20), 0);
+    world.replaces_containers = seed % 4 != 0;
     let mut files = Files::random(&mut random);
     let mut command = Command::Up(Up::default());
     if random.one_in(2) {
@@ -129,7 +130,8 @@ fn a_command_that_is_killed_anywhere_converges_and_loses_nothing() {
 
 #[test]
 fn every_injected_bug_is_found() {
-    let bugs: [fn(&Action) -> bool; 4] = [
+    let bugs: [fn(&Action) -> bool; 5] = [
+        |action| matches!(action, Action::Vm(_, OnVm::Commit { .. })),
         |action| matches!(action, Action::Move(InMove::Complete)),
         |action| matches!(action, Action::Move(InMove::CopyOut { .. })),
         |action| matches!(action, Action::Project(OnProject::RecordInterrupted(_))),
@@ -142,8 +144,8 @@ fn every_injected_bug_is_found() {
 }
 
 /// The plan of a whole `up` with these files, after one with the `earlier` ones.
-fn second_up(capacity_mib: u64, earlier: &str, files: &str) -> anyhow::Result<String> {
-    let (mut world, up) = (World::new(capacity_mib), Command::Up(Up { removes_orphans: true, ..Up::default() }));
+fn second_up(mut world: World, earlier: &str, files: &str) -> anyhow::Result<String> {
+    let up = Command::Up(Up { removes_orphans: true, ..Up::default() });
     run(&mut world, &test_project(earlier), &up, UNDISTURBED)?;
     Ok(run(&mut world, &test_project(files), &up, UNDISTURBED)?.preview.to_string())
 }
@@ -159,23 +161,27 @@ fn a_plan_says_who_restarts_and_why() {
   d: {{image: d}}"
         )
     };
-    let plan = second_up(1 << 20, &files(1), &files(2)).unwrap();
+    let plan = second_up(World::new(1 << 20), &files(1), &files(2)).unwrap();
     for line in [
         "restart VM shop-both\n    a: image: a:1 -> a:2\n",
+        "    the VM boots: its kernel is of an earlier release",
         "restart service b\n    its VM `shop-both` boots\n",
         "restart service c\n    its `depends_on` restarts it with `b`\n",
     ] {
         assert!(plan.contains(line), "{plan}");
     }
     assert!(!plan.contains("service d"), "{plan}");
-    assert_eq!(second_up(1 << 20, &files(1), &files(1)).unwrap(), "shop: nothing changes\n");
+    let plan = second_up(World { replaces_containers: true, ..World::new(1 << 20) }, &files(1), &files(2)).unwrap();
+    let restarted = Vec::from_iter(plan.lines().filter(|line| line.starts_with("restart")));
+    assert_eq!(restarted, ["restart service a"], "{plan}");
+    assert_eq!(second_up(World::new(1 << 20), &files(1), &files(1)).unwrap(), "shop: nothing changes\n");
 }
 
 #[test]
 fn services_that_fit_only_one_by_one_are_refused_before_an_orphan_goes() {
     let (old, new) = ("services: {old: {image: x}}", "services: {a: {image: x}, b: {image: x}, c: {image: x}}");
-    let refusal = second_up(400, old, new).unwrap_err();
+    let refusal = second_up(World::new(400), old, new).unwrap_err();
     assert!(format!("{refusal:#}").contains("no host can run `shop-c`"), "{refusal:#}");
     // The orphan's memory counts as free.
-    assert!(second_up(400, old, "services: {a: {image: x}}").unwrap().contains("remove VM shop-old"));
+    assert!(second_up(World::new(400), old, "services: {a: {image: x}}").unwrap().contains("remove VM shop-old"));
 }

@@ -11,7 +11,8 @@ use lockstep_spec::VmSpec;
 use super::files::{self, Random, volume_of};
 use super::world::{DockerContainer, ENGINE, World, members};
 use crate::{
-    Action, Executor, InDocker, InMove, InRollback, Move, OnProject, OnService, OnStorage, OnVm, Phase, Up, Wanted,
+    Action, Effect, Executor, InDocker, InMove, InRollback, Move, OnProject, OnService, OnStorage, OnVm, Phase, Up,
+    Wanted,
 };
 
 const KILLED: &str = "the command was killed";
@@ -83,7 +84,7 @@ impl Run<'_> {
             self.up.context("only `up` has settings")?.0.vms.iter().find(|it| it.name == vm).context("not wanted")?;
         self.write(|world| {
             let old = world.spec(vm).ok();
-            let spec = files::spec(self.project, vm, &wanted.services, old.as_ref());
+            let spec = files::spec(world, self.project, vm, &wanted.services);
             world.specify(vm, old.map_or_else(|| spec.clone(), |old| old.until_boot_of(&spec)))
         })
     }
@@ -99,6 +100,16 @@ impl Run<'_> {
                 spec.map(|spec| spec.is.publish.retain(|own| !ports.contains(own)))
             }),
             OnVm::Create { .. } | OnVm::Defer { .. } => self.write_settings(vm),
+            OnVm::Update { effect: Effect::InPlace(replacement), .. } => {
+                self.write_settings(vm)?;
+                replacement.removed.iter().try_for_each(|service| {
+                    self.change(|world| {
+                        world.running.entry(vm.into()).or_default().remove(service);
+                        world.versions.entry(vm.into()).or_default().remove(service)
+                    })
+                })
+            }
+            OnVm::Commit { .. } => self.write(|world| world.specify(vm, world.spec(vm)?.booted())),
             OnVm::Update { .. } => {
                 self.write_settings(vm)?;
                 if self.world.borrow().spec(vm)?.next_boot.is_some() {
@@ -143,6 +154,16 @@ impl Run<'_> {
     fn on_service(&self, vm: &str, service: &str, action: &OnService) -> anyhow::Result<()> {
         match action {
             OnService::Start(_) | OnService::Follow { .. } => self.start(vm, service),
+            OnService::Replace { starts, .. } => {
+                self.write(|world| {
+                    ensure!(!world.is_down(vm), "`{vm}` takes no orders");
+                    let version = world.spec(vm)?.at_next_boot().versions()[service].clone();
+                    world.versions.entry(vm.into()).or_default().insert(service.into(), version);
+                    Ok(())
+                })?;
+                if *starts { self.start(vm, service) } else { Ok(()) }
+            }
+            OnService::Restart { .. } if self.world.borrow().restarts_in_place(vm) => self.start(vm, service),
             OnService::Restart { .. } => self.stop(vm, service, false).and_then(|()| self.start(vm, service)),
             OnService::Stop { .. } => {
                 self.write(|world| world.mark(vm, |started| started.retain(|other| other != service)))?;

@@ -5,13 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context, ensure};
 use lockstep_cluster::records::placement::Placement;
 use lockstep_cluster::records::{Host, Replica};
+use lockstep_cluster::scheduling::features;
 use lockstep_cluster::state::{HostView, Versioned, View, Vm};
 use lockstep_hypervisor::status::Role;
 use lockstep_operations::protect::{check_conflicts, check_holder, choose_hosts};
 use lockstep_operations::services::marked;
 use lockstep_spec::VmSpec;
+use lockstep_spec::supervised::Versions;
 use lockstep_store::catalogue::{Catalogue, NodeRecord};
 use lockstep_store::growth::INITIAL_BYTES;
+use lockstep_transport::features::{Feature, Features};
 
 use super::files::volume_of;
 use crate::{Move, Recorded, Saved};
@@ -35,6 +38,10 @@ pub struct World {
     pub networks: BTreeSet<String>,
     /// The services that run in each VM.
     pub running: BTreeMap<String, BTreeSet<String>>,
+    /// Whether guests replace their containers, unlike those of release 0.8.
+    pub replaces_containers: bool,
+    /// The containers that the guest of each VM has.
+    pub versions: BTreeMap<String, Versions>,
     /// The VMs in the middle of a failover.
     pub failing_over: BTreeSet<String>,
     pub listed: BTreeSet<String>,
@@ -69,7 +76,7 @@ impl World {
     pub fn new(capacity_mib: u64) -> Self {
         let mut world = World::default();
         for name in ["x", "y", "z"] {
-            let host = Host { name: name.into(), capacity_mib, ..Host::default() };
+            let host = Host { name: name.into(), capacity_mib, labels: [features::label()].into(), ..Host::default() };
             world.view.hosts.insert(name.into(), HostView { record: Some(host), ..HostView::default() });
         }
         let (address, nbd, process, log_node, site, archive) = Default::default();
@@ -141,6 +148,10 @@ impl World {
         Ok(())
     }
 
+    pub fn restarts_in_place(&self, vm: &str) -> bool {
+        self.replaces_containers && !self.is_down(vm) && self.spec(vm).is_ok_and(|spec| spec.next_boot.is_none())
+    }
+
     pub fn is_down(&self, vm: &str) -> bool {
         self.view.vms.get(vm).is_none_or(Vm::has_ended)
     }
@@ -148,7 +159,9 @@ impl World {
     fn place(&mut self, vm: &str) -> anyhow::Result<()> {
         let hosts = choose_hosts(&self.view, vm, &self.spec(vm)?, true)?;
         let (standby, state) = (hosts.standby.ok().flatten(), self.view.vms.entry(vm.into()).or_default());
-        let replica = |host: &String, role| Replica { host: host.clone(), role, generation: 1, ..Replica::default() };
+        let features = Features::from_iter(Feature::OF_REPLICAS.iter().copied()).to_string();
+        let known = Replica { generation: 1, features, ..Replica::default() };
+        let replica = |host: &String, role| Replica { host: host.clone(), role, ..known.clone() };
         state.replicas =
             vec![replica(&hosts.primary, if standby.is_some() { Role::Primary } else { Role::Unprotected })];
         state.replicas.extend(standby.iter().map(|host| replica(host, Role::Backup)));
@@ -164,11 +177,13 @@ impl World {
         self.place(vm)?;
         let alone = members(&spec).into_iter().filter(|_| spec.program().containers.is_empty());
         self.running.insert(vm.into(), alone.collect());
+        self.versions.insert(vm.into(), spec.versions());
         Ok(())
     }
 
     pub fn stop(&mut self, vm: &str) {
         self.running.remove(vm);
+        self.versions.remove(vm);
         self.failing_over.remove(vm);
         if let Some(state) = self.view.vms.get_mut(vm) {
             state.placement = versioned(Placement { ended: Some("stopped".into()), ..Placement::default() });
@@ -223,6 +238,7 @@ impl World {
             let spec = &state.spec.as_ref().expect("each VM has one").is;
             let running = self.running.get(vm).cloned().unwrap_or_default();
             lines.push(format!("{vm}: {:?} {:?} {running:?}", spec.guest.as_ref().map(|it| &it.root), spec.publish));
+            lines.extend(self.versions.get(vm).map(|versions| format!("{versions:?}")));
         }
         let running = self.containers.iter().filter(|(_, container)| container.is_running);
         lines.extend(running.map(|(service, container)| format!("{service} in Docker: {}", container.image)));

@@ -13,7 +13,7 @@ use crate::machine::vitals::Vitals;
 use crate::machine::watchdog::{Progress, timeout_ns};
 
 /// The exit status of a kernel that has panicked.
-const PANIC_STATUS: u8 = 101;
+pub const PANIC_STATUS: u8 = 101;
 
 impl Machine {
     /// The guest is overdue between two execution points, and was not preempted. `is_safe`: it runs in safe mode.
