@@ -44,6 +44,7 @@ mod predictions;
 mod project_lock;
 mod recovery;
 mod reference;
+mod replacing;
 mod requests;
 mod secrets;
 mod sick_hosts;

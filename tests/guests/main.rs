@@ -49,6 +49,7 @@ mod pull;
 mod qemu_boot;
 mod qemu_disk;
 mod qemu_net;
+mod replacing;
 mod smoke;
 mod snapshots;
 mod stock_errors;
