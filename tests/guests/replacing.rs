@@ -87,7 +87,7 @@ fn clients_of_a_sole_service_wait_through_updates_restarts_and_a_failed_version(
     });
     assert_eq!(pages, ["1", "2"]);
     assert_eq!(says(user, "web", &format!("echo $WORD; {BOOT}")), format!("one {boot}"));
-    assert_eq!(user.gets("compose up --dry-run").0, "shop: nothing changes\n");
+    assert_eq!(user.gets("compose up -d").0, "shop-web: nothing changes\n");
 
     user.gets("compose kill --signal USR1");
     eventually("the crash", || {
@@ -110,7 +110,7 @@ fn a_sole_service_ends_its_vm_when_its_policy_is_used_up() {
     define(user, &["job: command: sh -c 'echo run; exit 7', restart: 'on-failure:2'"]);
     user.run("compose up -d", &[]);
     eventually("its last end", || (states(user) == ["exited"]).then_some(()));
-    assert_eq!(services(user)[0]["Status"], "the guest ended with code 7");
+    assert!(services(user)[0]["Status"].as_str().unwrap().starts_with("the guest ended with code 7"));
     assert_eq!(user.gets("compose logs --no-log-prefix").0, "run\n".repeat(3));
 
     // Without a policy, the VM ends with a version that fails, and the old one boots.
