@@ -50,7 +50,8 @@ pub async fn ask(view: &View) -> BTreeMap<String, BootedBy> {
     join_all(Vec::from_iter(questions)).await.into_iter().flatten().collect()
 }
 
-async fn ask_replicas(vm: &Vm) -> Option<BootedBy> {
+/// The same for one VM.
+pub async fn ask_replicas(vm: &Vm) -> Option<BootedBy> {
     let runner = vm.runner()?;
     for replica in
         [runner].into_iter().chain(vm.replicas.iter().filter(|replica| replica.protected && *replica != runner))

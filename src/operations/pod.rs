@@ -121,6 +121,11 @@ impl Pod<'_> {
         find(self.parse(&answer)?, self.vm, service)
     }
 
+    /// Gives a sole container another [policy](Container::restart).
+    pub async fn set_policy(self, policy: Option<&str>) -> anyhow::Result<()> {
+        self.ask(Order { verb: pod::POLICY, ..Order::default() }, &[policy.unwrap_or("0")]).await.map(drop)
+    }
+
     /// Stops a container, and deletes it with its files.
     pub async fn remove(self, service: &str, grace: Duration) -> anyhow::Result<()> {
         self.order(pod::REMOVE, service, nanoseconds(grace)).await.map(drop)

@@ -28,7 +28,8 @@ impl Planner<'_> {
 
     /// What gives a VM that runs the `wanted` settings, or else why it must boot.
     pub(crate) fn replacement(&self, vm: &str, wanted: &VmSpec) -> anyhow::Result<Result<Replacement, String>> {
-        let reason = self.spec_of(vm)?.boot_reason(wanted).map(String::from);
+        let is_old = self.seen.old_kernels.contains(vm).then_some("its kernel is of an earlier release");
+        let reason = is_old.or(self.spec_of(vm)?.boot_reason(wanted)).map(String::from);
         Ok(match reason.or(attach::obstacle(&self.seen.view, self.state_of(vm)?)) {
             Some(reason) => Err(reason),
             None => self.outdated(vm, wanted).ok_or_else(|| "its guest does not answer".into()),

@@ -25,6 +25,8 @@ pub struct Observed {
     pub active: BTreeMap<String, BTreeSet<String>>,
     /// For each VM whose kernel replaces its containers and has answered, their versions.
     pub versions: BTreeMap<String, lockstep_spec::supervised::Versions>,
+    /// Those of these VMs that an earlier release has booted.
+    pub old_kernels: BTreeSet<String>,
     /// The services that an earlier `up` has stopped for the change of another, and not started again.
     pub interrupted: BTreeSet<String>,
     /// How long each VM may take to end at a shutdown, in ms, unless that is the default.

@@ -280,7 +280,13 @@ impl VmSpec {
 
     /// The specification that is `wanted` from the next boot on, and keeps this one's boot settings until then.
     pub fn until_boot_of(&self, wanted: &VmSpec) -> VmSpec {
-        let (now, next) = (self.boot_settings(), wanted.boot_settings());
+        let (mut now, next) = (self.boot_settings(), wanted.boot_settings());
+        // A guest takes the restart policy of its sole service while it runs.
+        if let Some(guest) = now.guest.as_mut().filter(|guest| guest.program().instance.is_some())
+            && wanted.program().instance.is_some()
+        {
+            Arc::make_mut(&mut guest.options).program.sole_restart.clone_from(&wanted.program().sole_restart);
+        }
         let next_boot = (next != now).then(|| Box::new(next));
         wanted.with(now, next_boot).fitted()
     }

@@ -82,7 +82,7 @@ impl Guest {
 /// All that makes a container the one that it is, as far as the record says.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// Without its instance, the host's files, and what it waits for.
+    /// Without its instance, the host's files, what it waits for, and the policy of a sole one.
     container: Container,
     variables: Vec<Variable>,
     /// The places of the host's files.
@@ -104,6 +104,7 @@ impl VmSpec {
     pub fn identity(&self, service: &str) -> Option<Identity> {
         let (mut container, mut variables) = (self.container(service)?, self.pod()?.env);
         variables.retain(|variable| variable.name.split_once('/').is_some_and(|(own, _)| own == service));
+        container.restart.take_if(|_| self.program().containers.is_empty());
         let program = &mut container.program;
         let mounted = program.volumes.drain(..).map(|written| written.mount().place().to_owned()).collect();
         (program.instance, program.files_digest, program.service, container.after) = Default::default();
@@ -206,6 +207,7 @@ mod tests {
             (SOLE, "/one", "/two", ""),
             (SOLE, "/etc/f", "/etc/g", "a"),
             (SOLE, "A=1", "A=2", "a"),
+            (SOLE, "A=1", "A=1 --sole-restart always", ""),
             (POD, "b/B=1", "b/B=2", "b"),
             (POD, "started:a", "healthy:a", ""),
         ] {

@@ -96,6 +96,13 @@ fn clients_of_a_sole_service_wait_through_updates_restarts_and_a_failed_version(
     assert_eq!(page(&address).unwrap(), "2");
     assert_eq!(says(user, "web", BOOT), boot);
 
+    // A policy takes effect at once.
+    user.gets("update shop-web --restart no");
+    assert_eq!(says(user, "web", BOOT), boot);
+    user.gets("compose kill --signal USR1");
+    eventually("its end", || (states(user) == ["exited"]).then_some(()));
+    user.gets("compose up -d");
+
     define(user, &[&format!("web: {WEB}, restart: always, mem_limit: 300m")]);
     let plan = user.gets("compose up --dry-run").0;
     assert!(plan.contains("the VM boots: its memory changes"), "{plan}");

@@ -174,6 +174,8 @@ pub mod pod {
     /// that of [`STOP`], the digest of an [attached image](crate::attached_image) in hexadecimal, and the container's words
     /// of a command line. It changes nothing if the container has their `version=` already.
     pub const DEFINE: &str = "define";
+    /// Gives a container the `restart=` of the second argument.
+    pub const POLICY: &str = "policy";
     /// Stops a container as [`STOP`] does, and deletes it.
     pub const REMOVE: &str = "remove";
     /// Answers with a line for each container that has a `version=`, and with no status: its name, a space, and that.

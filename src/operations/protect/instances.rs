@@ -3,18 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use lockstep_cluster::scheduling::features;
 use lockstep_cluster::state::View;
+use lockstep_image::reference::Reference;
+use lockstep_image::store::Pulled;
 use lockstep_image::tree::{Kind, Tree};
 use lockstep_spec::program::Program;
 use lockstep_spec::root_files::ProgramRoot;
 use lockstep_spec::{RestartPolicy, VmSpec};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use super::Request;
+use super::{Change, Mode, Request};
+use crate::orders::Managed;
 use crate::roots::files_of;
 
 /// What Compose knows of the services of a VM.
@@ -76,6 +79,32 @@ fn digest_of_mounts(image: &Tree, root: &ProgramRoot) -> io::Result<String> {
         }
     }
     Ok(format!("{:016x}", hasher.digest()))
+}
+
+struct NoChange;
+
+impl Change for NoChange {
+    fn apply(&self, _: &mut VmSpec) -> anyhow::Result<()> {
+        Ok(())
+    }
+
+    fn pull(&self, name: &Reference) -> anyhow::Result<(Pulled, PathBuf)> {
+        anyhow::bail!("{name} would have to be pulled")
+    }
+}
+
+/// Gives a VM of one service an instance, if it has none. Call it right before a boot. The record of a shared VM does not
+/// say which images its containers have, so only `up` can do that.
+pub async fn grant_at_next_boot(managed: &Managed, vm: &str) -> anyhow::Result<()> {
+    let next = managed.specified(vm)?.0.is.at_next_boot();
+    let is_possible = next.origin().is_some() && features::check_setting(&*managed.view()?, "instance").is_ok();
+    if !is_possible || next.program().is_supervised() {
+        return Ok(());
+    }
+    let mut request = Request::new(vm, Mode::NextBoot, &NoChange);
+    request.services = Some(Services::default());
+    managed.write(async |managed| request.write(managed).await).await?;
+    managed.renewed().await
 }
 
 impl Request<'_> {
@@ -147,10 +176,13 @@ impl Request<'_> {
             Some(file) => lockstep_machine::image::open(file)?.1,
             None => files_of(view, wanted).await?,
         };
+        let has_origin = wanted.origin().is_some();
         for (name, program) in programs(wanted) {
             let root = roots.iter().find(|root| root.service.as_ref() == Some(&name));
             program.files_digest = root.map(|root| digest_of_mounts(&image, root)).transpose()?;
-            if let Some(digest) = self.services.as_ref().and_then(|services| services.images.get(&name)) {
+            if let Some(digest) =
+                self.services.as_ref().and_then(|services| services.images.get(&name)).filter(|_| !has_origin)
+            {
                 program.image_digest = Some(format!("{:016x}", xxh3_64(digest.as_bytes())));
             }
         }

@@ -35,10 +35,11 @@ pub use self::conflicts::{check_conflicts, check_holder};
 pub use self::defaults::is_too_small_for_logs;
 use self::found::Found;
 pub use self::image::send;
-pub use self::instances::Services;
+pub use self::instances::{Services, grant_at_next_boot};
 use self::modes::Records;
 use super::networks::{Reading, readmit};
 use super::orders::Managed;
+use super::pod::Pod;
 use super::stop::end_restores;
 use super::volumes;
 
@@ -291,6 +292,11 @@ impl<'a> Request<'a> {
             // A later attempt finds the volumes of the first.
             Mode::Create => _ = self.new_volumes.set(new_volumes),
             _ => volumes::wait_for_copies(&managed.arbiter, new_volumes).await?,
+        }
+        // The guest comes first, so that the same command repeats an order that was not carried out.
+        let policy = &spec.program().sole_restart;
+        if found.runs && found.running.as_ref().is_some_and(|running| running.program().sole_restart != *policy) {
+            Pod { managed, vm: name }.set_policy(policy.as_deref()).await?;
         }
         let spec = (&spec, found.vm.spec.as_ref().map(|before| before.version));
         let placement = placement.as_ref().map(|new| (new, found.vm.placement.as_ref().map(|before| before.version)));

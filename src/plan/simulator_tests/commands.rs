@@ -59,6 +59,7 @@ fn observe(world: &World, project: &Project, scope: &Scope) -> Observed {
         networks: world.networks.iter().map(network).collect(),
         active: answering.map(|vm| (vm.clone(), world.running.get(vm).cloned().unwrap_or_default())).collect(),
         versions: world.versions.iter().filter(|it| !it.1.is_empty()).map(|it| (it.0.clone(), it.1.clone())).collect(),
+        old_kernels: BTreeSet::new(),
         interrupted: world.interrupted.clone(),
         stop_timeouts: world.stop_timeouts.clone(),
         has_schedule: false,

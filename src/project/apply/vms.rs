@@ -8,7 +8,7 @@ use lockstep_hypervisor::net::user::publish::Ports;
 use lockstep_hypervisor::output::print;
 use lockstep_hypervisor::process::GRACE;
 use lockstep_operations::orders::Managed;
-use lockstep_operations::protect::Mode;
+use lockstep_operations::protect::{Mode, grant_at_next_boot};
 use lockstep_operations::update::print_changes;
 use lockstep_plan::{Effect, OnService, OnVm};
 
@@ -127,6 +127,9 @@ impl Applier<'_> {
             }
             old_guests::save_for_restart(self.stack, vm, Some(service)).await?;
             self.stack.life_cycle(vm)?.interrupt(service, grace).await?;
+        }
+        if self.stack.state_of(vm)?.stays_down() {
+            grant_at_next_boot(&self.stack.managed, vm).await?;
         }
         let result = self.stack.start_service(vm, service).await;
         if let Some(pod) = self.pods.borrow_mut().get_mut(vm) {

@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use lockstep_backup::{projects, schedules};
 use lockstep_cluster::records::table::{Table, stop_timeouts};
 use lockstep_docker::client::Engine;
+use lockstep_health::kernels;
 use lockstep_image::reference::Reference;
 use lockstep_operations::{lifecycle, networks};
 use lockstep_plan::{Container, Local, Observed, Order, Scope, together};
@@ -80,6 +81,7 @@ pub(crate) async fn observe(stack: &Stack<'_>, scope: &Scope, intent: Intent) ->
         catalogue: known.newest().catalogue.clone(),
         networks,
         active: guests.0,
+        old_kernels: old_kernels(stack, guests.1.keys()).await,
         versions: guests.1,
         interrupted: interrupted.remove(name).unwrap_or_default(),
         stop_timeouts,
@@ -118,6 +120,15 @@ async fn versions(stack: &Stack<'_>, vms: &BTreeSet<String>, intent: Intent) -> 
         Some((vm.clone(), timeout(pod::ANSWER_TIMEOUT, stack.pod(vm).versions()).await.ok()?.ok()?))
     };
     join_all(vms.iter().map(ask)).await.into_iter().flatten().collect()
+}
+
+/// Those of these VMs that an earlier release has booted. They get this one's kernel with their next update.
+async fn old_kernels(stack: &Stack<'_>, vms: impl Iterator<Item = &String>) -> BTreeSet<String> {
+    let ask = async |vm: &String| {
+        let booted_by = kernels::ask_replicas(&stack.state_of(vm).ok()?).await?;
+        booted_by.is_older_than(env!("CARGO_PKG_VERSION"))?.then(|| vm.clone())
+    };
+    join_all(vms.map(ask)).await.into_iter().flatten().collect()
 }
 
 /// Marks the containers that `docker compose up` would replace. That decides by itself, so only a dry run needs it.

@@ -200,6 +200,7 @@ pub(super) fn obey(order: &[u8], name: Option<&[u8]>, arguments: &[&[u8]]) -> Re
             let unknown = |error| Failure::to_start(error, "cannot find the new image".into());
             define(parse_definition(digest, settings).map_err(unknown)?, grace_ns)?;
         }
+        (pod::POLICY, _, Some([policy])) => _ = member(name)?.policy.replace(policy.to_vec()),
         (pod::REMOVE, Some(grace_ns), _) => member(name).iter().for_each(|member| remove(member, grace_ns)),
         (pod::SIGNAL, Some(number), _) if (1..=signal::LAST.into()).contains(&number) => {
             running(name)?.signal(number as u32)

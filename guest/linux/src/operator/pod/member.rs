@@ -4,6 +4,7 @@
 use alloc::format;
 use alloc::rc::Rc;
 use alloc::string::String;
+use alloc::vec::Vec;
 use core::cell::{Cell, RefCell};
 use core::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
@@ -12,6 +13,7 @@ use lockstep_abi::exec::pod::{Phase, Status};
 use lockstep_abi::streams::Health;
 
 use super::{members, pod, publish, until, until_time};
+use crate::container::settings::parse;
 use crate::container::{Container, Definition, Layer};
 use crate::memory::user;
 use crate::operator::health;
@@ -27,6 +29,8 @@ pub(super) struct Member {
     pub number: u32,
     /// For its next start.
     definition: RefCell<Definition>,
+    /// The value of `restart=`.
+    pub policy: RefCell<Vec<u8>>,
     status: RefCell<Status<String>>,
     /// Whether it is to run.
     pub is_wanted: Cell<bool>,
@@ -59,6 +63,7 @@ impl Member {
             status: Status { name: name.clone(), phase, ..Status::default() }.into(),
             name,
             number: NEXT_NUMBER.fetch_add(1, Relaxed),
+            policy: definition.settings.first("restart").unwrap_or_default().into(),
             definition: definition.into(),
             is_wanted: is_wanted.into(),
             is_urged,
@@ -124,9 +129,8 @@ impl Member {
 
     /// Whether it runs again after an end with this status.
     pub fn is_to_restart(&self, exit_status: u8) -> bool {
-        let settings = self.definition().settings;
-        let is_due = settings.first("restart").is_some_and(|policy| policy == b"always")
-            || exit_status != 0 && self.restarts.get() < settings.number("restart").unwrap_or(0);
+        let policy = self.policy.borrow();
+        let is_due = *policy == b"always" || exit_status != 0 && self.restarts.get() < parse(&policy).unwrap_or(0);
         self.is_wanted.get() && (is_due || self.is_superseded.get())
     }
 
@@ -207,6 +211,7 @@ impl Member {
             // The same order has come before, and may not be done yet.
             return until(|| !self.is_superseded.get() && self.phase() != Phase::Starting);
         }
+        self.policy.replace(definition.settings.first("restart").unwrap_or_default());
         self.definition.replace(definition);
         if self.is_wanted.get() {
             self.restart(grace_ns);
