@@ -110,8 +110,12 @@ fn updates_under_load_and_failures_refuse_nobody_and_spare_the_database() {
         for version in 1..=rounds {
             eventually("all is protected", || has_healed(computers).then_some(()));
             computers.run("you", &format!("echo VERSION={version} >.env; lockstep compose pull app"));
-            let (host, delay_ms) = (HOSTS[random.below(3) as usize], random.below(4000));
-            let update = computers.start("you", "lockstep compose up -d");
+            let (host, delay_ms) = (HOSTS[random.below(3) as usize], random.below(1500));
+            let mut update = computers.start("you", "lockstep compose up -d");
+            // Most failures are to hit the replacement itself, which begins with this line.
+            if version % 4 != 0 {
+                update.line_with("app: image: ");
+            }
             std::thread::sleep(Duration::from_millis(delay_ms));
             computers.crash(host);
             println!("version {version}: {host} has failed after {delay_ms} ms\n{}", update.ends().unwrap());

@@ -93,7 +93,7 @@ fn copies_are_named_and_only_what_needs_action_is_repeated() {
 }
 
 #[test]
-fn directories_inside_each_other_are_shared_and_a_pod_tells_of_an_old_copy() {
+fn directories_inside_each_other_are_shared_and_one_service_of_a_pod_gets_a_new_copy() {
     let project = project(
         "services:
   app: {<<: *small, command: sleep 999, volumes: ['./site:/site']}
@@ -110,8 +110,7 @@ fn directories_inside_each_other_are_shared_and_a_pod_tells_of_an_old_copy() {
     assert_eq!(user.gets("compose run web cat /www/page").0, "new\n");
 
     user.write("conf", "two");
-    assert!(user.gets("compose restart web").1.contains("keeps its old copy while"));
-    user.gets("compose restart");
+    user.gets("compose restart web");
     assert_eq!(says(user, "web", "cat /www/page /conf"), "new two");
     assert!(user.gets("compose up -d").0.contains("nothing changes"));
     user.gets("compose kill logger");
