@@ -70,17 +70,16 @@ fn a_dry_run_says_what_will_happen_and_changes_nothing() {
     ./.env (changed)
 snapshot project shop
     `rollback` returns to it
-restart VM shop-site
+update VM shop-site
     variable app/PASSWORD: changed
+    it runs on
 restart service app
-    its VM `shop-site` boots
-restart service cache
-    its VM `shop-site` boots
+    its new clients wait meanwhile
 restart service proxy
     its `depends_on` restarts it with `app`
 ";
     assert_eq!(printed, expected);
-    assert!(!said.contains("hush") && said.contains("the change boots `shop-site`"), "{said}");
+    assert!(!said.contains("hush"), "{said}");
     assert_eq!(steps(user, "stop app"), ["stop service app"]);
     assert_eq!(steps(user, "restart app"), ["restart service app", "restart service proxy"]);
     assert!(steps(user, "start").is_empty());
@@ -90,7 +89,10 @@ restart service proxy
     assert_eq!(starts(user), before);
 
     user.gets("compose up -d");
-    assert!(starts(user).iter().zip(&before).all(|(now, before)| now != before));
+    assert_eq!(
+        Vec::from_iter(starts(user).iter().zip(&before).map(|(now, before)| now != before)),
+        [true, false, true]
+    );
     assert!(steps(user, "up").is_empty());
 }
 

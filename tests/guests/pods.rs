@@ -101,9 +101,9 @@ fn services_that_share_a_volume_keep_their_own_lives() {
     assert_eq!(says(user, "web", "wget -qO- shop-php:9000/runs; ls /tmp"), "migrated holder");
 
     let (printed, said) = crate::containers::succeeded(user.run("compose up -d --no-deps php", &[("WORD", "two")]));
-    assert!(said.contains("the change boots `shop-web`, and so all of `web` and `php`"), "{said}");
+    assert!(!said.contains("boots"), "{said}");
     assert!(printed.contains("variable php/WORD: changed"), "{printed}");
-    assert_eq!(says(user, "web", "cat /srv/runs; ls /tmp"), "migrated");
+    assert_eq!(says(user, "web", "cat /srv/runs; ls /tmp"), "migrated holder");
     user.write("compose.override.yaml", "services: {php: {restart: 'no'}}");
     failed(user.run("compose up -d --no-deps php", &[("WORD", "bad")]), "going back to the old version");
     assert_eq!([says(user, "php", "echo $WORD"), says(user, "web", "cat /srv/runs")], ["two", "migrated"]);

@@ -36,11 +36,12 @@ const JOURNALS: [&[u8]; 2] = [b"-wal", b"-journal"];
 const MAX_BASE_BYTES: usize = 256;
 const PIECE_BYTES: usize = 64 << 10;
 
-/// The volumes whose file was chosen since the boot. A later container must get the file that the others have.
+/// The volumes whose file was chosen since the boot. A later container must get the file that the others have,
+/// unless an update has brought another version of the user.
 #[derive(Default)]
 struct Choices {
-    /// By the numbers of their file systems. `false`: another container is still choosing.
-    is_done: RefCell<BTreeMap<u64, bool>>,
+    /// That version, by the numbers of their file systems. `None`: another container is still choosing.
+    merged: RefCell<BTreeMap<u64, Option<String>>>,
     changes: WaitQueue,
 }
 
@@ -146,16 +147,18 @@ fn merge(volume: &Rc<Dentry>, given: &Rc<Dentry>, path: &[u8]) -> Answer<()> {
 /// The file to mount at `path`. `given` is the user's version.
 pub(super) fn provide(volume: &Rc<Dentry>, given: &Rc<Dentry>, path: &[u8]) -> Answer<Rc<Dentry>> {
     let (choices, system) = (CHOICES.borrow_mut().get_or_insert_default().clone(), volume.node.attributes().system);
-    let is_done = sched::wait_uninterrupted(&choices.changes, || match choices.is_done.borrow().get(&system) {
-        Some(false) => None,
-        state => Some(state.is_some()),
+    let Attributes { mode, user, group, .. } = given.node.attributes();
+    let version = format!("{} {mode} {user} {group}", digest(given)?);
+    let is_done = sched::wait_uninterrupted(&choices.changes, || match choices.merged.borrow().get(&system) {
+        Some(None) => None,
+        known => Some(known.is_some_and(|known| known.as_ref() == Some(&version))),
     });
     if !is_done {
-        choices.is_done.borrow_mut().insert(system, false);
+        choices.merged.borrow_mut().insert(system, None);
         let merged = merge(volume, given, path);
         match merged {
-            Ok(()) => choices.is_done.borrow_mut().insert(system, true),
-            Err(_) => choices.is_done.borrow_mut().remove(&system),
+            Ok(()) => choices.merged.borrow_mut().insert(system, Some(version)),
+            Err(_) => choices.merged.borrow_mut().remove(&system),
         };
         choices.changes.wake();
         merged?;
