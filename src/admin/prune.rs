@@ -9,6 +9,7 @@ use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_backup::snapshots::Snapshots;
 use lockstep_cluster::files::images;
 use lockstep_cluster::files::space::ImagesOfLogs;
+use lockstep_cluster::records::attached_images;
 use lockstep_cluster::state::reader;
 use lockstep_hypervisor::keeper::directory as recordings;
 use lockstep_image::roots::RootId;
@@ -77,7 +78,11 @@ impl Needs {
             self.add_roots(root_of_log(&known, vm).await.with_context(|| user.clone())?, &user);
         }
         if let ArbiterUri::ZooKeeper(_) = arbiter {
-            let snapshots = Snapshots::open(&reader::open(arbiter)?).await?;
+            let sessions = reader::open(arbiter)?;
+            for (vm, row) in attached_images::table(&sessions).read().await? {
+                self.add_roots(row.all(), &format!("the VM `{vm}`"));
+            }
+            let snapshots = Snapshots::open(&sessions).await?;
             for snapshot in snapshots.list().await?.iter().filter(|it| !it.images.is_empty()) {
                 let (user, settings) = (format!("the snapshot {}", snapshot.name), snapshots.settings(snapshot).await?);
                 settings.vms.values().flat_map(|vm| &vm.spec.guest).for_each(|it| self.add_guest(it, &user));
@@ -110,7 +115,7 @@ impl Needs {
     }
 }
 
-/// Only the snapshots of a log name its image, and all name the same.
+/// Only the snapshots of a log name the image of its boot, and all name the same.
 async fn root_of_log(known: &Known, vm: &str) -> anyhow::Result<Option<RootId>> {
     let Some(log) = LogAccess::open(known, vm, Settings::default()) else { return Ok(None) };
     let Some(smallest) = log.snapshots().await?.into_iter().min_by_key(|record| record.bytes) else { return Ok(None) };

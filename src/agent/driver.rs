@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use super::absent_hosts;
 use super::disk::Disk;
 use super::housekeeping::Housekeeping;
+use super::image_release::Release;
 use super::images::Images;
 use super::lan::Interfaces;
 use super::presence::Presence;
@@ -86,9 +87,10 @@ impl Driver {
         }
         let storage = settings.store.as_ref().unwrap_or(&settings.data).clone();
         let snapshots = Upkeep::start(sessions.clone(), settings.address.clone(), storage);
+        let attached = Release::start(sessions.clone(), settings.host.name.clone(), following.views());
         Driver {
             agent: Agent::new(settings.host.clone()),
-            images: Images::new(&settings.data, space, snapshots),
+            images: Images::new(&settings.data, space, snapshots, attached),
             taken_ports: TakenPorts::resume(&processes.ingress_report()),
             views: following.views(),
             view: Arc::default(),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use lockstep_arbiter::Claim;
 use lockstep_arbiter::zookeeper::value::Value;
+use lockstep_cluster::files::images::RUN_AS_LABEL;
 use lockstep_cluster::local_system::process::Process;
 use lockstep_cluster::records::paths::Paths;
 use lockstep_cluster::records::{Host, history};
@@ -58,7 +59,12 @@ impl Driver {
             Effect::Terminate(process) => process.terminate(),
             Effect::FindRoot(start) => {
                 let vm = &self.view.vms[&start.slot.vm];
-                return reply(Reply::Root(self.images.root(&self.view, vm, &start.origin, &start.spec)));
+                return reply(Reply::Root(self.images.root(
+                    &self.view,
+                    vm,
+                    self.settings.host.labels.get(RUN_AS_LABEL),
+                    &start,
+                )));
             }
             Effect::Start(start) => {
                 return reply(Reply::Started(self.start(&start).await.map_err(|error| format!("{error:#}"))));

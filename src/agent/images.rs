@@ -16,24 +16,28 @@ use std::time::{Duration, SystemTime};
 use lockstep_backup::snapshots::upkeep::Upkeep;
 use lockstep_cluster::files::space::AgentSpace;
 use lockstep_cluster::files::{Directory, images};
+use lockstep_cluster::records::attached_images::GuestId;
 use lockstep_cluster::state::{View, Vm};
 use lockstep_image::cache;
 use lockstep_image::roots::{RootId, Roots};
 use lockstep_machine::machine::root_index;
 use lockstep_os::task;
-use lockstep_spec::{Guest, VmSpec};
+use lockstep_spec::Guest;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::Instant;
 
+use super::image_release::Release;
 use super::image_repair::CheckedRoots;
 use super::reconciler::Origin;
-use super::state_machine::Root;
+use super::state_machine::{Root, Start};
 
 /// The pause before an image that no host could send is looked for again,
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// and the pause if a replica waits for it.
 const RETRY_FOR_REPLICA_AFTER: Duration = Duration::from_secs(1);
+/// How long after the agent's start a restore waits for the table of attached images. It may be damaged.
+const TABLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An image, and the file of this host that may be it. A file that has changed is another need.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,6 +75,10 @@ pub(super) struct Images {
     needed: watch::Sender<BTreeSet<RootId>>,
     space: AgentSpace,
     snapshots: Upkeep,
+    attached: Release,
+    /// The needed images that were in its table. They are deleted once they are no longer needed.
+    once_attached: BTreeSet<RootId>,
+    started: Instant,
     _scrub: JoinSet<()>,
 }
 
@@ -94,12 +102,13 @@ impl Need {
 
 impl Images {
     /// `data`: the agent's directory.
-    pub(super) fn new(data: &Path, space: AgentSpace, snapshots: Upkeep) -> Self {
+    pub(super) fn new(data: &Path, space: AgentSpace, snapshots: Upkeep, attached: Release) -> Self {
         // Replicas have another working directory.
         let data = std::path::absolute(data).unwrap_or_else(|_| data.into());
         let (checked, needed) = (CheckedRoots::new(Roots::at(Directory::Images.path(&data))), watch::Sender::default());
         let _scrub = JoinSet::from_iter([task::any(checked.clone().scrub(needed.subscribe()))]);
-        Images { checked, searches: BTreeMap::new(), needed, space, snapshots, _scrub }
+        let (searches, once_attached, started) = (BTreeMap::new(), BTreeSet::new(), Instant::now());
+        Images { checked, searches, needed, space, snapshots, attached, once_attached, started, _scrub }
     }
 
     /// Where they are.
@@ -115,8 +124,10 @@ impl Images {
     /// Reads the image of a VM again, in the background. Its replica here has ended early, and may have found damage.
     pub(super) fn recheck(&self, vm: &Vm) {
         let specified = vm.spec.as_ref().and_then(|spec| Some(spec.is.guest.as_ref()?.image.as_ref()?.id));
-        let ids = [images::of_vm(vm), specified];
-        for (need, search) in self.searches.iter().filter(|(need, _)| ids.contains(&Some(need.id))) {
+        let rows = self.attached.rows().unwrap_or_default();
+        let attached = rows.values().filter(|row| row.guest == GuestId::of(vm)).flat_map(|row| row.all());
+        let ids = Vec::from_iter([images::of_vm(vm), specified].into_iter().flatten().chain(attached));
+        for (need, search) in self.searches.iter().filter(|(need, _)| ids.contains(&need.id)) {
             let (id, search) = (need.id, search.clone());
             spawn_blocking(move || {
                 if let Some(found) = search.get().filter(|outcome| outcome.failure.is_none()) {
@@ -140,6 +151,11 @@ impl Images {
             needs.extend(running.map(|id| Need::of_replica(id, spec.guest.as_ref())));
         }
         let of_snapshots = self.snapshots.images();
+        let rows = self.attached.rows();
+        let attached = BTreeSet::from_iter(rows.iter().flat_map(|rows| rows.values()).flat_map(|row| row.all()));
+        // Replicas look for these only in the agent's directory.
+        needs.extend(attached.iter().map(|&id| Need { id, file: None }));
+        self.once_attached.extend(attached);
         for &id in of_snapshots.iter().flatten() {
             if !needs.iter().any(|need| need.id == id) {
                 needs.insert(Need { id, file: None });
@@ -159,13 +175,15 @@ impl Images {
         needs.into_iter().for_each(|need| _ = self.search(view, need));
         let before = self.needed.send_replace(ids.clone());
         // A record that cannot be read may name any image.
-        if of_snapshots.is_some() && view.check_specs(|_, _| false).is_ok() {
+        if of_snapshots.is_some() && rows.is_some() && view.check_specs(|_, _| false).is_ok() {
             self.space.keep_images(&before | &ids);
         }
         if !before.is_subset(&ids) {
             // What was needed until now is the last to go.
             let roots = self.roots();
-            spawn_blocking(move || before.difference(&ids).for_each(|id| roots.touch(*id)));
+            let (released, others): (Vec<_>, _) = before.difference(&ids).partition(|id| self.once_attached.remove(id));
+            self.space.release_images(released);
+            spawn_blocking(move || others.into_iter().for_each(|id| roots.touch(id)));
         }
     }
 
@@ -189,9 +207,27 @@ impl Images {
         })
     }
 
-    /// The root image for a new replica of `vm`.
-    pub(super) fn root(&mut self, view: &View, vm: &Vm, origin: &Origin, spec: &VmSpec) -> Root {
-        let guest = spec.guest.as_ref();
+    /// The root image for a new replica of `vm`, once this host also has the images that were attached to its guest.
+    /// `other_user`: as whom replicas run, if they cannot open those.
+    pub(super) fn root(&mut self, view: &View, vm: &Vm, other_user: Option<&String>, start: &Start) -> Root {
+        let (rows, origin, guest) = (self.attached.rows(), &start.origin, start.spec.guest.as_ref());
+        if rows.is_none() && matches!(origin, Origin::Log { .. }) && self.started.elapsed() < TABLE_TIMEOUT {
+            return Root::Coming;
+        }
+        let row = rows.as_ref().and_then(|rows| rows.get(&start.slot.vm));
+        let row = row.filter(|row| row.guest == GuestId::of(vm) && !matches!(origin, Origin::Boot { .. }));
+        if let (Some(user), Some(_)) = (other_user, row) {
+            return Root::Missing(format!(
+                "`{user}` cannot read the images that the guest has got since its boot (--run-as)"
+            ));
+        }
+        for image in row.iter().flat_map(|row| &row.images) {
+            // The replica checks the file. If no host has one, the replica finds out whether the log names it.
+            let need = Need { id: image.id, file: None };
+            if !self.checked.roots.path(image.id).exists() && matches!(self.find(view, need), Root::Coming) {
+                return Root::Coming;
+            }
+        }
         let (file, specified) = (own_file(guest), guest.and_then(|guest| guest.image.as_ref()).map(|image| image.id));
         let id = match origin {
             Origin::Primary { channel } => vm
@@ -200,11 +236,16 @@ impl Images {
                 .find(|replica| replica.channel == *channel)
                 .and_then(|replica| replica.image)
                 .or(specified),
+            Origin::Log { .. } if row.is_some_and(|row| row.root.is_some()) => row.and_then(|row| row.root),
             // The file may have been replaced since it was specified. Then the guest boots, or has booted, with the new one.
             Origin::Boot { .. } | Origin::Log { .. } => specified.filter(|_| file.is_none()),
         };
         let Some(id) = id else { return Root::Ready(guest.and_then(|guest| guest.root.as_ref()).map(PathBuf::from)) };
-        let need = Need::of_replica(id, guest);
+        self.find(view, Need::of_replica(id, guest))
+    }
+
+    /// An image for which a replica waits.
+    fn find(&mut self, view: &View, need: Need) -> Root {
         let last = self.searches.get(&need).and_then(|search| search.get());
         if matches!(last, Some(Outcome { failure: Some((_, at)), .. }) if at.elapsed() > RETRY_FOR_REPLICA_AFTER) {
             self.searches.remove(&need);

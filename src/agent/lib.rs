@@ -25,6 +25,7 @@
 //! | [`process_table`] | the processes that the agent has started |
 //! | `housekeeping` | rotates their messages, and deletes the files of removed VMs |
 //! | `images` | the root images of this host |
+//! | `image_release` | drops those from the records that guests have detached |
 //! | `image_repair` | finds damaged ones, and repairs them |
 //! | `lan` | says through which interfaces VMs can get their addresses |
 //! | `routes` | moves routed addresses to this host |
@@ -55,6 +56,7 @@ mod disk;
 mod driver;
 mod effects;
 mod housekeeping;
+mod image_release;
 mod image_repair;
 mod images;
 pub mod ingress;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use lockstep_arbiter::zookeeper::Sessions;
+use lockstep_cluster::files::images::RUN_AS_LABEL;
 use lockstep_cluster::files::space::AgentSpace;
 use lockstep_cluster::local_system::load;
 use lockstep_cluster::local_system::shutdown::has_begun;
@@ -53,6 +54,8 @@ pub async fn run_with_space(
     settings.host.start_slots = Some(load::processors().max(MIN_START_SLOTS));
     settings.host.labels.insert(GATEWAY_LABEL.0.into(), GATEWAY_LABEL.1.into());
     settings.host.labels.extend([features::label()]);
+    let other_user = settings.run_as.as_ref().filter(|user| !user.uid.is_root() && user.uid != nix::unistd::geteuid());
+    settings.host.labels.extend(other_user.map(|user| (RUN_AS_LABEL.into(), user.name.clone())));
     let (ended_here, ended) = mpsc::unbounded_channel();
     let processes = ProcessTable::open(&settings.data, ended_here)?;
     let _reclaimer = Reclaimer::start(settings.data.clone(), space.clone())

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use lockstep_cluster::files::images::RUN_AS_LABEL;
 use lockstep_cluster::records::Replica;
 use lockstep_cluster::records::attached_images::{GuestId, table};
 use lockstep_cluster::scheduling::features;
@@ -33,6 +34,10 @@ pub fn obstacle(view: &View, vm: &Vm) -> Option<String> {
     }
     if guest.image.is_none() {
         return Some("the agents do not have its root image".into());
+    }
+    let mut agents = view.hosts.values().filter_map(|host| host.record.as_ref());
+    if let Some(agent) = agents.find(|agent| agent.labels.contains_key(RUN_AS_LABEL)) {
+        return Some(format!("the VMs of {} run as a user who cannot read further images (--run-as)", agent.name));
     }
     let of_replica =
         |it: &Replica| Features::parse(&it.features).check(&[Feature::ATTACHED_IMAGES], "replica", &it.host);

@@ -59,7 +59,6 @@ declare! {
         PORTABLE_GUESTS = "portable-guests", "guests that run on any processor";
         START_FROM_ONE_COPY = "start-from-one-copy", "the start of a volume from one copy";
         TRIALS = "trials", "trials of its speed";
-        REPLAYS_ATTACHED = "attached-images", "images that are attached to a running guest";
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests of the program in a shell and on a terminal, and of its documentation, packages and scripts.
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
+mod attached_images;
 mod bench;
 mod beside;
 mod celery;

@@ -1,21 +1,26 @@
-//! Tests that pause, resume and reset are part of a machine's execution: they are in the log, and a replay repeats them
+//! Tests that pause, resume, reset and the attachment of an image are part of a machine's execution: they are in the log, and a replay repeats them
 //! with equal digests.
 //!
 //! While a machine is paused, its state does not change and its clock does not advance.
 
+use std::fs;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockstep_abi::root_image::{MAGIC, SUPERBLOCK};
 use lockstep_hypervisor::execution::Backends;
 use lockstep_hypervisor::execution::file_log::FileLog;
 use lockstep_hypervisor::execution::recorder::Recorder;
 use lockstep_hypervisor::host::vcpu_thread::VcpuThread;
+use lockstep_hypervisor::migration::snapshot;
 use lockstep_machine::log::entry::{Body, Entry};
-use lockstep_machine::log::file::LogWriter;
+use lockstep_machine::log::file::{LogReader, LogWriter};
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{Control, EndReason, Event};
 use lockstep_machine::machine::safepoint::Safepoints;
-use lockstep_machine::machine::{Machine, Tracking};
+use lockstep_machine::machine::snapshot::RootImageId;
+use lockstep_machine::machine::{Machine, Tracking, root_image};
 use lockstep_machine::os::host_events::HostEvents;
 use support::eventually;
 use support::recording::machine::{Terminal, boot, digests, read_log, replay};
@@ -102,6 +107,56 @@ impl Guest {
 fn controls(entries: &[Entry]) -> Vec<Control> {
     let control = |entry: &Entry| if let Body::Control(control) = entry.body { Some(control) } else { None };
     entries.iter().filter_map(control).collect()
+}
+
+/// Writes an image that begins with `word`, under its digest.
+fn write_image(directory: &Path, word: u64) -> RootImageId {
+    let mut bytes = vec![0; 8192];
+    bytes[..8].copy_from_slice(&word.to_le_bytes());
+    bytes[SUPERBLOCK..][..4].copy_from_slice(&MAGIC);
+    let digest = xxhash_rust::xxh3::xxh3_128(&bytes);
+    fs::write(directory.join(format!("{digest:032x}")), &bytes).unwrap();
+    RootImageId { bytes: bytes.len() as u64, digest }
+}
+
+/// Whether any process has this image open or mapped. The back end `process` has some of its own.
+fn is_in_use(directory: &Path, image: RootImageId) -> bool {
+    let file = directory.join(format!("{:032x}", image.digest));
+    fs::read_dir("/proc").unwrap().flatten().any(|process| {
+        let mut open = fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
+        open.any(|descriptor| descriptor.path().read_link().is_ok_and(|target| target == file))
+            || fs::read_to_string(process.path().join("maps")).is_ok_and(|maps| maps.contains(file.to_str().unwrap()))
+    })
+}
+
+#[test]
+fn attached_images_replay_and_are_closed_when_the_guest_detaches_them() {
+    let directory = tempfile::tempdir().unwrap();
+    let (images, path) = ([1, 2, 3, 4].map(|word| write_image(directory.path(), word)), directory.path().to_owned());
+    root_image::fetch_with(|| Box::new(move |id| Ok(path.join(format!("{:032x}", id.digest)))));
+    let in_use = || images.map(|image| is_in_use(directory.path(), image));
+    let mut guest = Guest::start("probe-pv images hz=200");
+    guest.says("the empty window has 0xffffffffffffffff", 1);
+    // The third one gets the slot and the address of the first.
+    for (word, (image, slot)) in (1..).zip(images.into_iter().zip([0, 1, 0])) {
+        guest.world.control(Control::Attach(image));
+        guest.world.control(Control::Attach(image));
+        guest.says(&format!("slot {slot} has {word:#x} of 8192 bytes, {:032x}", image.digest), 1);
+        guest.says("has left 0xffffffffffffffff", word - 1);
+        guest.says(&format!("reading {word:#x}"), 5);
+        assert_eq!(in_use(), [1, 2, 3, 4].map(|other| other == word));
+    }
+    guest.world.control(Control::Attach(RootImageId { bytes: 1 << 40, digest: 5 }));
+    guest.world.control(Control::Reset);
+    guest.says("the empty window has 0xffffffffffffffff", 2);
+    assert_eq!(in_use(), [false; 4]);
+    guest.world.control(Control::Attach(images[3]));
+    guest.says("reading 0x4", 5);
+    let entries = guest.stop();
+    assert_eq!(guest.terminal.screen().matches(" bytes, ").count(), 4, "{}", guest.terminal.screen());
+    guest.replays(&entries);
+    let named = snapshot::images(&mut LogReader::open(&guest.file).unwrap());
+    assert!(named.len() == 5 && images.iter().all(|image| named.contains(image)), "{named:?}");
 }
 
 #[test]

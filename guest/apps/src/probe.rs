@@ -53,12 +53,50 @@ pub fn unclaimed(_: &Args) -> u8 {
     0
 }
 
+/// `probe-pv images`: prints the first word of each image that is attached, and detaches the one before it.
+fn attached_images() -> ! {
+    use lockstep_abi::attached_image::{ALIGNMENT, BYTES, DIGEST, EMPTY, SLOTS, START, STRIDE, WINDOW};
+    use lockstep_abi::pv::{BASE, DETACH, IMAGES};
+    unsafe extern "C" {
+        /// The tables of levels 4 and 3.
+        static page_map: [[u64; 512]; 2];
+    }
+    // Map the first large page of the window's first two places.
+    let tables = alloc::vec![0_u64; 3 * 512].leak().as_ptr() as u64;
+    for (place, table) in (0..2).zip((tables.next_multiple_of(4096)..).step_by(4096)) {
+        let start = WINDOW.start + place * ALIGNMENT;
+        write_u64(table, start | 0xe7);
+        write_u64(&raw const page_map as u64 + 4096 + 8 * (start >> 30), table | 0x67);
+    }
+    println!("the empty window has {:#x}", read_u64(WINDOW.start));
+    let register = |slot, offset| read_u64(BASE + IMAGES + slot * STRIDE + offset);
+    let mut current = None;
+    loop {
+        if let Some(slot) = (0..SLOTS).find(|slot| Some(*slot) != current && register(*slot, START) != EMPTY) {
+            let start = register(slot, START);
+            write_u64(start, 0);
+            let (bytes, digest) = (register(slot, BYTES), [DIGEST + 8, DIGEST].map(|half| register(slot, half)));
+            println!("slot {slot} has {:#x} of {bytes} bytes, {:016x}{:016x}", read_u64(start), digest[0], digest[1]);
+            if let Some(old) = current.replace(slot) {
+                let start = register(old, START);
+                write_u64(BASE + DETACH, old);
+                println!("slot {old} has left {:#x}", read_u64(start) & register(old, BYTES));
+            }
+        }
+        current.inspect(|slot| println!("reading {:#x}", read_u64(register(*slot, START))));
+        wait::sleep_ns(10_000_000);
+    }
+}
+
 /// `probe-pv`: uses the paravirtual page incorrectly.
-pub fn paravirtual_page(_: &Args) -> u8 {
+pub fn paravirtual_page(args: &Args) -> u8 {
     use lockstep_abi::pv::{BASE, CLOCK_NS, DOORBELL, IDENTITY, SAFEPOINT_PAGE, SIZE};
     if !pv::present() {
         println!("no paravirtual page");
         return crate::USAGE;
+    }
+    if args.word(1) == Some("images") {
+        attached_images();
     }
     for offset in (0..SIZE).step_by(8).filter(|offset| !(DOORBELL..=IDENTITY).contains(offset)) {
         let value = read_u64(BASE + offset);

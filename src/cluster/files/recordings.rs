@@ -9,6 +9,7 @@ use anyhow::{Context, bail, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_hypervisor::files::replace;
 use lockstep_hypervisor::keeper::directory::{self, Name};
+use lockstep_hypervisor::migration::snapshot;
 use lockstep_hypervisor::output::progress_bar;
 use lockstep_machine::log::file::LogReader;
 use lockstep_os::task;
@@ -105,12 +106,12 @@ impl Recording {
         Recording { path, _copy: None }
     }
 
-    /// Opens its root image, which the cluster's hosts may have. A file that is no log gets its error from its user.
+    /// Opens its root images, which the cluster's hosts may have. A file that is no log gets its error from its user.
     pub async fn open_root_image(&self, arbiter: &ArbiterUri) -> anyhow::Result<()> {
-        match LogReader::open(&self.path).ok().and_then(|reader| reader.boot().root) {
-            Some(root) => images::open(arbiter, root, None).await,
-            None => Ok(()),
+        for id in LogReader::open(&self.path).iter_mut().flat_map(snapshot::images).collect::<Vec<_>>() {
+            images::open(arbiter, id, None).await?;
         }
+        Ok(())
     }
 
     /// Copies it to a new file that only its owner can read.

@@ -10,6 +10,7 @@ use std::{fs, io};
 use lockstep_hypervisor::console::archive;
 use lockstep_hypervisor::console::stored::Segment;
 use lockstep_hypervisor::keeper::directory::Name;
+use lockstep_hypervisor::migration::snapshot;
 use lockstep_image::roots::{RootId, Roots};
 use lockstep_machine::log::file::LogReader;
 use lockstep_store::space::Kind;
@@ -37,6 +38,8 @@ pub struct AgentSpace {
     data: PathBuf,
     /// The images that VMs have or will boot with. `None`: the cluster's state was not read yet.
     needed: Arc<Mutex<Option<BTreeSet<RootId>>>>,
+    /// Those that guests have had, and that are deleted even if there is room for them.
+    released: Arc<Mutex<BTreeSet<RootId>>>,
     of_recordings: ImagesOfLogs,
     count_others: CountOthers,
 }
@@ -45,7 +48,8 @@ impl AgentSpace {
     /// For the agent with the directory `data`.
     pub fn new(data: &Path) -> Self {
         let count_others = Arc::new(|_: &mut Tally| Ok(()));
-        AgentSpace { data: data.into(), needed: Arc::default(), of_recordings: ImagesOfLogs::default(), count_others }
+        let (needed, released, of_recordings) = Default::default();
+        AgentSpace { data: data.into(), needed, released, of_recordings, count_others }
     }
 
     /// Has its usage include other files of the host.
@@ -60,6 +64,11 @@ impl AgentSpace {
     /// Names the images that never give way.
     pub fn keep_images(&self, ids: BTreeSet<RootId>) {
         *self.needed() = Some(ids);
+    }
+
+    /// Has these images deleted as soon as they may give way. Updates would fill the whole budget otherwise.
+    pub fn release_images(&self, ids: impl IntoIterator<Item = RootId>) {
+        self.released.lock().unwrap_or_else(PoisonError::into_inner).extend(ids);
     }
 
     /// The directory with this name of each VM.
@@ -108,22 +117,32 @@ impl Holder for AgentSpace {
         }
         found
     }
+
+    fn is_released(&mut self, file: &Disposable) -> bool {
+        let roots = Roots::at(Directory::Images.path(&self.data));
+        let mut released = self.released.lock().unwrap_or_else(PoisonError::into_inner);
+        released.extract_if(.., |id| roots.path(*id) == file.path).count() > 0
+    }
 }
 
 /// Finds the root images of recordings or snapshots, and reads each of these files only once.
 #[derive(Clone, Debug, Default)]
-pub struct ImagesOfLogs(BTreeMap<PathBuf, Option<RootId>>);
+pub struct ImagesOfLogs(Arc<Mutex<BTreeMap<PathBuf, Vec<RootId>>>>);
 
 impl ImagesOfLogs {
     /// The images that the machines in these files need.
     pub fn of(&mut self, paths: impl IntoIterator<Item = PathBuf>) -> BTreeSet<RootId> {
-        let mut known = std::mem::take(&mut self.0);
+        let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = lock().clone();
         let read = |path: PathBuf| {
-            let image = known.remove(&path).or_else(|| Some(LogReader::open(&path).ok()?.boot().root.map(id_of)))?;
-            Some((path, image))
+            let scan = || Some(snapshot::images(&mut LogReader::open(&path).ok()?).into_iter().map(id_of).collect());
+            let images = known.remove(&path).or_else(scan)?;
+            Some((path, images))
         };
-        self.0 = paths.into_iter().filter_map(read).collect();
-        self.0.values().flatten().copied().collect()
+        let found: BTreeMap<_, _> = paths.into_iter().filter_map(read).collect();
+        let images = found.values().flatten().copied().collect();
+        *lock() = found;
+        images
     }
 }
 

@@ -12,6 +12,9 @@ use serde::{Deserialize, Serialize};
 use super::table::Table;
 use crate::state::Vm;
 
+/// The most detached images of a guest that stay only for its history, or for the stretch of `--keep-last`.
+pub const MAX_PAST_IMAGES: usize = 16;
+
 /// Tells a guest from the other guests of its VM, and from those of earlier VMs of that name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -59,11 +62,27 @@ pub struct Image {
 pub struct Moment {
     /// The number of its next log entry.
     pub entry: u64,
-    /// The time, in seconds since 1970.
-    pub time: u64,
+    /// The guest's clock in nanoseconds, if its replicas keep a stretch of its run. Otherwise 0.
+    pub clock_ns: u64,
+}
+
+/// From where a guest's run may still be replayed. `None`: not in that way.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Horizon {
+    /// The entry of the snapshot from which a restore would begin.
+    pub restore: Option<u64>,
+    /// The entry of the oldest snapshot from which `restore --at` can begin.
+    pub history: Option<u64>,
+    /// The guest's clock at the beginning of what `--keep-last` would save.
+    pub stretch_ns: Option<u64>,
 }
 
 impl Row {
+    /// That of the guest of `vm`, which runs, before it has got any image.
+    pub fn of(vm: &Vm) -> Self {
+        Row { guest: GuestId::of(vm), root: vm.runner().and_then(|runner| runner.image), images: Vec::new() }
+    }
+
     /// All its images.
     pub fn all(&self) -> impl Iterator<Item = RootId> {
         self.root.into_iter().chain(self.images.iter().map(|image| image.id))
@@ -71,15 +90,91 @@ impl Row {
 
     /// Notes that an image is about to be attached to the guest of `vm`, which runs.
     pub fn add(&mut self, vm: &Vm, id: RootId) {
-        if self.guest != GuestId::of(vm) || self.root.is_none() {
-            *self = Row { guest: GuestId::of(vm), root: vm.runner().and_then(|it| it.image), images: Vec::new() };
+        if self.guest != GuestId::of(vm) || self.all().next().is_none() {
+            *self = Row::of(vm);
         }
         let earlier = self.images.extract_if(.., |image| image.id == id).last();
         self.images.push(Image { id, requests: earlier.map_or(1, |it| it.requests.wrapping_add(1)), detached: None });
+    }
+
+    /// Notes that the guest has only the `attached` images from `now` on. Those that are `expected` may follow at any time.
+    pub fn observe(&mut self, attached: &[RootId], expected: &[RootId], now: Moment) {
+        for &id in attached {
+            if self.images.iter().all(|image| image.id != id) {
+                self.images.push(Image { id, requests: 0, detached: None });
+            }
+        }
+        for image in &mut self.images {
+            let is_in_use = attached.contains(&image.id) || expected.contains(&image.id);
+            image.detached = image.detached.or(Some(now)).filter(|_| !is_in_use);
+        }
+    }
+
+    /// Drops the detached images that no replay needs, and the oldest ones beyond [`MAX_PAST_IMAGES`].
+    pub fn release(&mut self, horizon: Horizon) {
+        let reaches = |start: Option<u64>, end: u64| start.is_some_and(|start| start <= end);
+        let past = |image: &Image| image.detached.filter(|moment| !reaches(horizon.restore, moment.entry));
+        let is_wanted = |it: Moment| reaches(horizon.history, it.entry) || reaches(horizon.stretch_ns, it.clock_ns);
+        self.images.retain(|image| past(image).is_none_or(is_wanted));
+        while self.images.iter().filter_map(past).count() > MAX_PAST_IMAGES {
+            let all = self.images.iter().enumerate().filter_map(|(index, image)| Some((past(image)?.entry, index)));
+            self.images.remove(all.min().expect("there are some").1);
+        }
     }
 }
 
 /// All rows, by VM.
 pub fn table(sessions: &Arc<Sessions>) -> Table<String, Row> {
     Table::open(sessions, "attached-images")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id(digest: u64) -> RootId {
+        RootId { bytes: 4096, digest: digest.into() }
+    }
+
+    fn at(entry: u64) -> Moment {
+        Moment { entry, clock_ns: 1000 * entry }
+    }
+
+    fn digests(row: &Row) -> Vec<u128> {
+        row.all().map(|id| id.digest).collect()
+    }
+
+    #[test]
+    fn an_image_stays_while_any_replay_may_begin_before_its_detachment() {
+        let mut row = Row::default();
+        row.observe(&[id(1), id(2), id(3)], &[], at(5));
+        row.observe(&[id(2)], &[id(3)], at(10));
+        row.observe(&[id(2)], &[id(3)], at(20));
+        for (horizon, kept) in [
+            (Horizon::default(), &[2, 3][..]),
+            (Horizon { restore: Some(10), ..Horizon::default() }, &[1, 2, 3]),
+            (Horizon { restore: Some(11), history: Some(10), stretch_ns: None }, &[1, 2, 3]),
+            (Horizon { restore: Some(11), history: Some(11), stretch_ns: Some(10_000) }, &[1, 2, 3]),
+            (Horizon { restore: Some(11), history: Some(11), stretch_ns: Some(10_001) }, &[2, 3]),
+        ] {
+            let mut row = row.clone();
+            row.release(horizon);
+            assert_eq!(digests(&row), kept, "{horizon:?}");
+        }
+        row.observe(&[id(1)], &[], at(30));
+        row.release(Horizon::default());
+        assert_eq!(digests(&row), [1], "it was attached again");
+    }
+
+    #[test]
+    fn a_thousand_updates_within_the_history_leave_a_short_row() {
+        let mut row = Row::default();
+        for update in 1..=1000 {
+            row.observe(&[id(update)], &[], at(update));
+            row.release(Horizon { restore: Some(update.saturating_sub(2)), history: Some(0), stretch_ns: Some(0) });
+        }
+        // The guest has the last one, and a restore needs three more.
+        assert_eq!(digests(&row), Vec::from_iter(997 - MAX_PAST_IMAGES as u128..=1000));
+        assert!(serde_json::to_vec(&row).unwrap().len() < 4096);
+    }
 }

@@ -13,10 +13,11 @@ use anyhow::Context;
 use goblin::elf::Elf;
 use lockstep_abi::inquiry::area;
 use lockstep_image::erofs;
-use lockstep_image::tree::{Data, Kind, Tree};
+use lockstep_image::tree::{Data, Kind, NodeId, Tree};
 use lockstep_machine::machine::root_image::{self, RootImage};
 use lockstep_machine::machine::run::debug::Area;
 use lockstep_machine::machine::safepoint::PAGE;
+use lockstep_machine::machine::snapshot::RootImageId;
 
 use super::session::Session;
 
@@ -29,14 +30,40 @@ const MAX_AREAS: usize = 1 << 16;
 const MAX_OPEN: usize = 4096;
 
 enum Contents {
-    InImage(Range<usize>),
+    InImage(Arc<RootImage>, Range<usize>),
     Copied(Vec<u8>),
 }
 
-/// The files of a root image, and those that gdb has open.
-pub struct Files {
-    image: Arc<RootImage>,
+/// A root image, and the places of its files.
+struct Image {
+    mapping: Arc<RootImage>,
     tree: Tree,
+}
+
+impl Image {
+    fn open(id: RootImageId) -> anyhow::Result<Self> {
+        let mapping = root_image::find(id)?;
+        // The bytes of the files are read from the mapping.
+        let tree = erofs::read(mapping.contents(), &Arc::new(File::open("/dev/null")?))?;
+        Ok(Image { mapping, tree })
+    }
+
+    fn resolve(&self, path: &[u8]) -> Option<NodeId> {
+        self.tree.resolve(Path::new(OsStr::from_bytes(path)))
+    }
+
+    fn place_of(&self, path: &[u8]) -> Option<Range<usize>> {
+        match &self.tree.node(self.resolve(path)?).kind {
+            Kind::File(Data::Part { offset, length, .. }) => Some(*offset as usize..(offset + length) as usize),
+            _ => None,
+        }
+    }
+}
+
+/// The files of the guest's images, and those that gdb has open.
+pub struct Files {
+    /// The attached ones, and then that of the boot.
+    images: Vec<Image>,
     open: Vec<Option<Contents>>,
     /// The areas of the process, until the guest runs again.
     areas: Option<Vec<Area>>,
@@ -45,10 +72,18 @@ pub struct Files {
 impl Files {
     /// The files of the session's guest.
     pub fn of(session: &mut Session) -> anyhow::Result<Self> {
-        let image = root_image::find(session.machine().boot().root.context("the guest has no root image")?)?;
-        // Only the places of the files are needed: their bytes are read from the mapping.
-        let tree = erofs::read(image.contents(), &Arc::new(File::open("/dev/null")?))?;
-        Ok(Files { image, tree, open: Vec::new(), areas: None })
+        let image = Image::open(session.machine().boot().root.context("the guest has no root image")?)?;
+        Ok(Files { images: vec![image], open: Vec::new(), areas: None })
+    }
+
+    fn follow_attachments(&mut self, session: &mut Session) -> anyhow::Result<()> {
+        let mut known = std::mem::take(&mut self.images);
+        let machine = session.machine();
+        for id in machine.attached_images().chain(machine.boot().root) {
+            let index = known.iter().position(|image| image.mapping.id() == id);
+            self.images.push(index.map_or_else(|| Image::open(id), |index| Ok(known.swap_remove(index)))?);
+        }
+        Ok(())
     }
 
     /// The guest has run.
@@ -58,21 +93,20 @@ impl Files {
 
     /// Opens a file, and returns its descriptor. `None`: there is no such file.
     pub fn open(&mut self, session: &mut Session, path: &[u8]) -> anyhow::Result<Option<u32>> {
+        self.follow_attachments(session)?;
         let areas = match &mut self.areas {
             Some(areas) => areas,
             none => none.insert(areas_of(session)?),
         };
-        let resolve = |path: &[u8]| self.tree.resolve(Path::new(OsStr::from_bytes(path)));
-        let node = resolve(path);
-        let is_same = |area: &&Area| area.name == path || node.is_some() && resolve(&area.name) == node;
+        let is_same = |area: &&Area| {
+            let is_it = |image: &Image| image.resolve(path).is_some_and(|node| image.resolve(&area.name) == Some(node));
+            area.name == path || self.images.iter().any(is_it)
+        };
         let new = areas.iter().filter(|area| area.flags & area::NEW_FILE != 0).find(is_same);
-        let contents = match (new, node.map(|node| &self.tree.node(node).kind)) {
+        let contents = match new {
             _ if MAPS.contains(&path) => Some(Contents::Copied(maps(areas))),
-            (Some(area), _) => copy(session, area)?.map(Contents::Copied),
-            (None, Some(Kind::File(Data::Part { offset, length, .. }))) => {
-                Some(Contents::InImage(*offset as usize..(offset + length) as usize))
-            }
-            (None, _) => None,
+            Some(area) => copy(session, area)?.map(Contents::Copied),
+            None => in_images(&self.images, session, path, areas.iter().find(is_same))?,
         };
         let descriptor = self.open.iter().position(Option::is_none).unwrap_or(self.open.len());
         if contents.is_none() || descriptor == MAX_OPEN {
@@ -102,7 +136,7 @@ impl Files {
     /// The bytes of an open file.
     pub fn bytes(&self, descriptor: u32) -> Option<&[u8]> {
         match self.open.get(descriptor as usize)?.as_ref()? {
-            Contents::InImage(range) => self.image.contents().get(range.clone()),
+            Contents::InImage(image, range) => image.contents().get(range.clone()),
             Contents::Copied(bytes) => Some(bytes),
         }
     }
@@ -111,6 +145,25 @@ impl Files {
     pub fn close(&mut self, descriptor: u32) -> bool {
         self.open.get_mut(descriptor as usize).and_then(Option::take).is_some()
     }
+}
+
+/// The file at `path`. If several images have one, it is that whose length and first page the program has `mapped`.
+fn in_images(
+    images: &[Image],
+    session: &mut Session,
+    path: &[u8],
+    mapped: Option<&Area>,
+) -> anyhow::Result<Option<Contents>> {
+    let mut found = Vec::from_iter(images.iter().filter_map(|image| Some((&image.mapping, image.place_of(path)?))));
+    if let Some(area) = mapped.filter(|_| found.len() > 1) {
+        let mut head = vec![0; area.file_bytes.min(PAGE) as usize];
+        let is_read = session.read_file(area, 0, &mut head)?;
+        found.sort_by_key(|(image, place)| {
+            let has_head = image.contents().get(place.clone()).is_some_and(|bytes| is_read && bytes.starts_with(&head));
+            (place.len() as u64 != area.file_bytes, !has_head)
+        });
+    }
+    Ok(found.into_iter().next().map(|(image, place)| Contents::InImage(image.clone(), place)))
 }
 
 /// The areas that the program knows of.

@@ -443,6 +443,8 @@ impl HostControl {
     pub(crate) fn set_live(&self, live: bool) {
         self.live.store(live, SeqCst);
         if !live {
+            // The guest may come back with other images.
+            self.status.lock().unwrap_or_else(PoisonError::into_inner).description.attached = None;
             // Drop the handle, because it keeps the guest's memory allocated.
             *self.vm.lock().unwrap_or_else(PoisonError::into_inner) = None;
         }
@@ -521,8 +523,6 @@ impl ControlHandler for HostControl {
         status.pair = self.pair_status.lock().unwrap_or_else(PoisonError::into_inner).clone();
         status.has_lost_writes = self.has_lost_writes();
         status.description.image = self.image.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        status.description.attached_images =
-            self.vm().map(|vm| vm.pages.attachments().images().map(Into::into).collect());
         status.description.boot_time_ns = self.console.boot_time_ns();
         let network = self.network.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some(port) = network {

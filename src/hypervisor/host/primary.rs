@@ -64,6 +64,8 @@ pub(super) struct PrimaryRole {
     switch: Option<Reply>,
     /// The image that is being attached.
     attaching: Option<attachment::Attaching>,
+    /// When this host has last seen the guest lose an image, or has first looked.
+    detached: Option<attachment::Detached>,
     /// The number after the last awaited entry that was sent.
     awaited_end: u64,
     /// The same for those that are durable.
@@ -90,6 +92,7 @@ impl PrimaryRole {
             last_report: None,
             switch: None,
             attaching: None,
+            detached: None,
             awaited_end: 0,
             durable_end: 0,
             snapshots: None,
@@ -536,9 +539,7 @@ impl RoleDriver for Driver<'_> {
         // Without a backup, nothing else takes entries that nobody awaits. The machine log needs them, too.
         self.on_logged()?;
         self.end_rest_if_running();
-        if let (Some(guest), None) = (&self.host.guest, &self.role.attaching) {
-            self.host.terms.images = guest.pages.attachments().images().map(Into::into).collect();
-        }
+        self.follow_detachments();
         self.host.backends.disk.iter().for_each(|disk| disk.remind());
         self.host.machine_log.iter_mut().for_each(HostLog::send_if_due);
         self.pace();

@@ -7,9 +7,12 @@ use std::thread;
 use std::time::Duration;
 
 use lockstep_machine::any::{AnyBlank, AnyError};
+use lockstep_machine::log::entry::Body;
 use lockstep_machine::log::file::{LogError, LogReader, LogWriter, StateFrame};
+use lockstep_machine::machine::interface::Control;
 use lockstep_machine::machine::pages::Pages;
 use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::machine::snapshot::RootImageId;
 use lockstep_machine::machine::{Machine, Revision, Tracking};
 use lockstep_os::priority::set_ordinary_priority;
 use tokio::sync::mpsc;
@@ -163,6 +166,21 @@ fn restore_as<R: Read>(
 /// Skips the snapshot with which the log in `reader` starts, if there is one.
 pub fn skip<R: Read>(reader: &mut LogReader<R>) -> Result<Option<GuestState>, RestoreError> {
     if reader.state_comes() { read(reader, |_| Ok(())).map(Some) } else { Ok(None) }
+}
+
+/// The images that a replay of the log in `reader` needs, as far as it can be read.
+pub fn images<R: Read>(reader: &mut LogReader<R>) -> Vec<RootImageId> {
+    let mut images = Vec::from_iter(reader.boot().root);
+    let Ok(state) = skip(reader) else { return images };
+    images.extend(state.iter().flat_map(|state| state.machine.devices.attachments().images()));
+    while let Ok(Some(entry)) = reader.next_entry() {
+        if let Body::Control(Control::Attach(image)) = entry.body
+            && !images.contains(&image)
+        {
+            images.push(image);
+        }
+    }
+    images
 }
 
 /// Copies the snapshot with which the log in `reader` starts to the beginning of `log`.

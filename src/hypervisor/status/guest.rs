@@ -25,8 +25,18 @@ pub struct Description {
     pub ports: Vec<String>,
     /// When the guest of a pair has booted, in nanoseconds since 1970 UTC.
     pub boot_time_ns: Option<u64>,
-    /// The images that are attached to it. `None`: it does not run on this host.
-    pub attached_images: Option<Vec<RootId>>,
+    /// The images that it has got since. `None`: it does not run on this host.
+    pub attached: Option<AttachedImages>,
+}
+
+/// The images that a guest has besides that of its boot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AttachedImages {
+    /// Those that are attached, or are about to be.
+    pub images: Vec<RootId>,
+    /// The guest has detached all others before it logged the entry with this number.
+    pub since_entry: u64,
 }
 
 /// What keeps a host from shortening its machine log.

@@ -21,7 +21,7 @@ mod usage;
 
 pub use arbiter::{ArbiterStatus, RegisterStatus};
 pub use backends::{ConsoleStatus, DiskStatus, LogKindStatus, NetStatus, VolumeStatus, VolumeUsage};
-pub use guest::{Description, PairStatus, SafeModeCause, SnapshotStatus, StoringStatus};
+pub use guest::{AttachedImages, Description, PairStatus, SafeModeCause, SnapshotStatus, StoringStatus};
 pub use log::{LogNodePart, LogNodeStatus, LogStatus};
 pub(crate) use usage::Meter;
 pub use usage::Usage;

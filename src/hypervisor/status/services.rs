@@ -92,6 +92,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_line_of_a_replacement_is_no_service() {
+        let mut services = Services::default();
+        services.update("0 replaced 2 0 0 0\n", false);
+        assert!(!services.has_replaced);
+        services.update("replaced\n0 web 2 0 0 0\n", false);
+        assert!(services.has_replaced && services.now.len() == 1);
+    }
+
+    #[test]
     fn each_end_is_one_change_unless_another_host_has_seen_it() {
         let mut services = Services::default();
         services.update("0 web 3 1 1 0\n0 db 2 0 0 0\n", true);

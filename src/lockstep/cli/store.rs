@@ -169,6 +169,7 @@ pub fn run(args: StoreArgs) -> anyhow::Result<ExitCode> {
         let _images = args.images.is_none().then(|| Reclaimer::start(data.clone(), fetched)).transpose()?;
         let images = Roots::at(args.images.unwrap_or_else(|| own_images(&data)));
         let arbiter = args.catalogue.arbiter.clone();
+        let _fetching = lockstep_cluster::files::images::fetch_when_needed(&arbiter, Some(images.clone()))?;
         let replayer = WithImages(Box::new(move |id| {
             let (arbiter, images) = (arbiter.clone(), images.clone());
             Box::pin(async move { lockstep_cluster::files::images::open(&arbiter, id, Some(images)).await })

@@ -8,6 +8,7 @@ use crate::machine::digest::{Digest, PageCheck};
 use crate::machine::execution_point::ExecutionPoint;
 use crate::machine::interface::{ConsoleInput, Control, EndReason};
 use crate::machine::packets::{HEADER, Packets};
+use crate::machine::snapshot::RootImageId;
 
 fn entry(exits: u64, polls: u64, body: Body) -> Entry {
     Entry { at: ExecutionPoint::new(exits, polls), body }
@@ -130,6 +131,10 @@ fn documented() -> Vec<(Entry, &'static [u8])> {
         (entry(413, 0, Body::WallClock(1_700_000_000_000_000_000)), b"\x07\x06\x00\x00\x2a\x36\xfe\x9c\x97\x17"),
         (entry(413, 0, Body::Control(Control::Pause)), &[0x07, 0x05, 0]),
         (entry(413, 0, Body::Control(Control::Switch)), &[0x07, 0x05, 3]),
+        (
+            entry(413, 0, Body::Control(Control::Attach(RootImageId { bytes: 4096, digest: 2 << 120 | 1 }))),
+            b"\x07\x0b\0\x10\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x02",
+        ),
         (entry(413, 0, Body::End(EndReason::Exit(3))), &[0x06, 0, 3]),
     ]
 }

@@ -122,6 +122,7 @@ pub fn keep_index(directory: PathBuf) {
 /// lockstep's own files that no longer has the right one.
 pub fn open(path: &Path) -> Result<RootImageId, RootImageError> {
     let image = load(path)?;
+    remember(image.id, path);
     let (id, image) = (image.id, Open::lock().add(image));
     keep(image);
     Ok(id)
@@ -151,11 +152,14 @@ fn load(path: &Path) -> Result<RootImage, RootImageError> {
     if expected.is_some_and(|digest| digest != id.digest) {
         return Err(invalid());
     }
-    // Without the index, users must name the image themselves.
+    Ok(image)
+}
+
+/// Notes in the index where an image is. Without that, users must name it themselves.
+pub fn remember(id: RootImageId, path: &Path) {
     if let Some(Err(error)) = INDEX.get().map(|index| root_index::add(index, id.digest, path)) {
         tracing::debug!("cannot remember the path of the root image {}: {error}", path.display());
     }
-    Ok(image)
 }
 
 /// Whether [`find`] would return this image without reading a file.

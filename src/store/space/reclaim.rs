@@ -59,6 +59,11 @@ pub trait Holder: Send + 'static {
         disk.last_reserve()
     }
 
+    /// Whether one is to be deleted now, even if there is room for it.
+    fn is_released(&mut self, _file: &Disposable) -> bool {
+        false
+    }
+
     /// Deletes one.
     fn give_up(&mut self, file: &Disposable, _: Reason) -> io::Result<()> {
         remove(&file.path)
@@ -109,10 +114,11 @@ impl Reclaimer {
 
 /// Has the files give way that must. Returns whether one did so for the shortage.
 fn reclaim(holder: &mut impl Holder, disk: &FileSystem) -> bool {
-    let files = holder.list();
+    let (released, files): (Vec<_>, _) = holder.list().into_iter().partition(|file| holder.is_released(file));
     let shortage = holder.floor(disk).saturating_sub(disk.free);
     let mut freed = BTreeMap::<Kind, u64>::new();
-    for (file, reason) in choose(files, shortage, |kind| disk.budget(kind)) {
+    let released = released.into_iter().map(|file| (file, Reason::Budget));
+    for (file, reason) in released.chain(choose(files, shortage, |kind| disk.budget(kind))) {
         match (holder.give_up(&file, reason), reason) {
             (Ok(()), Reason::Shortage) => *freed.entry(file.kind).or_default() += file.bytes,
             (Ok(()), Reason::Budget) => {}

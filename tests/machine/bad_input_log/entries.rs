@@ -7,6 +7,7 @@ use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{ConsoleInput, Control, EndReason};
 use lockstep_machine::machine::packets::{HEADER, Packets};
 use lockstep_machine::machine::preemption::Part;
+use lockstep_machine::machine::snapshot::RootImageId;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -81,6 +82,8 @@ fn body() -> impl Strategy<Value = Body> {
         1 => sent(),
         1 => number().prop_map(|value| Body::Answer(Answer::HostName(value))),
         1 => number().prop_map(Body::WallClock),
+        1 => (number(), any::<u128>())
+            .prop_map(|(bytes, digest)| Body::Control(Control::Attach(RootImageId { bytes, digest }))),
         1 => (1..=256u32, any::<u32>(), any::<u32>())
             .prop_map(|(requests, bytes, check)| Body::DiskRequests { requests, bytes, check }),
         2 => completions().prop_map(Body::Disk),

@@ -11,7 +11,7 @@ use futures_util::stream::FuturesUnordered;
 use lockstep_image::roots::{RootId, Roots};
 use lockstep_machine::machine::snapshot::RootImageId;
 
-pub use self::open::{cluster, open, open_for};
+pub use self::open::{Fetching, cluster, fetch_when_needed, open, open_for};
 use super::{Directory, FilesError, Outgoing, image_name};
 use crate::files;
 use crate::state::{View, Vm};
@@ -21,6 +21,9 @@ const FIRST_COPIES: usize = 2;
 
 /// The label that an agent gives its host while an image there is damaged. Its value is that image's digest.
 pub const DAMAGED_LABEL: &str = "damaged-image";
+
+/// The label of an agent whose replicas run as another user, who cannot open the agent's images once the guest runs.
+pub const RUN_AS_LABEL: &str = "lockstep-run-as";
 
 /// The identity of a machine's root image, as records have it.
 pub fn id_of(RootImageId { bytes, digest }: RootImageId) -> RootId {

@@ -1,12 +1,14 @@
 //! Makes the snapshots of a machine that runs on this host, and stores them with its log.
 //!
 //! A snapshot is due when the guest has computed for some time, because a restore takes about as long to replay that.
-//! So an idle guest gets almost none. One is also due when the log has [grown](super::growth) much. Most snapshots are increments, with only the pages that have changed.
+//! So an idle guest gets almost none. One is also due when the log has [grown](super::growth) much, or the guest has detached
+//! an image. Most snapshots are increments, with only the pages that have changed.
 
 use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, Seek};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -72,6 +74,8 @@ pub(in crate::host) struct SnapshotThread {
     _alive: watch::Sender<()>,
     /// The bytes that this host has logged, in steps.
     logged: watch::Sender<u64>,
+    /// A snapshot is due, whatever the guest has computed.
+    is_requested: Arc<AtomicBool>,
     outcome: watch::Receiver<Outcome>,
     pace: Pace,
 }
@@ -103,7 +107,9 @@ impl SnapshotThread {
         let logged = watch::Sender::new(logged);
         let (told, outcome) =
             watch::channel(Outcome { has_stored: false, failures: None, limit: u64::MAX, lacks_room: false });
+        let is_requested = Arc::<AtomicBool>::default();
         let mut maker = Maker {
+            is_requested: is_requested.clone(),
             vm,
             outgoing,
             access: log.access().clone(),
@@ -129,7 +135,13 @@ impl SnapshotThread {
                 Err(error) => tracing::warn!(%error, "this host makes no snapshots"),
             }
         })?;
-        Ok(SnapshotThread { _alive: alive, logged, outcome, pace })
+        Ok(SnapshotThread { _alive: alive, logged, is_requested, outcome, pace })
+    }
+
+    /// Makes a snapshot due, because the last one has an image that the guest has detached.
+    pub fn request(&self) {
+        self.is_requested.store(true, SeqCst);
+        self.logged.send_modify(|_| ());
     }
 
     /// This host has logged so many bytes by now, and has begun to `read` so many since the last call. Returns whether the
@@ -170,6 +182,7 @@ struct Maker {
     /// The snapshots so far, and what has changed since the last one.
     previous: Option<(Series, RestingLog)>,
     logged: watch::Receiver<u64>,
+    is_requested: Arc<AtomicBool>,
     growth: Growth,
     outcome: watch::Sender<Outcome>,
 }
@@ -201,6 +214,9 @@ impl Maker {
                 announced_at = self.upkeep.announce_snapshots().await.ok().map(|()| Instant::now());
             }
             let logged = self.look_at_room(retry_at.is_some()).await;
+            if self.is_requested.swap(false, SeqCst) {
+                due = Duration::ZERO;
+            }
             let left = match retry_at {
                 Some(at) => at.saturating_duration_since(Instant::now()),
                 None if self.growth.is_due(logged) => Duration::ZERO,

@@ -1,0 +1,133 @@
+//! Tests that whoever replays a guest has the images that it has got since its boot, and that old ones are released.
+
+use std::fs;
+
+use serde_json::{Value, json};
+use support::computers::Computers;
+use support::registry::{Image, Layer, Registry};
+use support::{eventually, readme};
+
+const HOSTS: [&str; 3] = ["a", "b", "c"];
+const VM: &str = "shop-site";
+const FILE: &str = r#"services:
+  app: {image: "app:${VERSION}", mem_limit: 150m, x-lockstep: {vm: site}}
+  db: {image: "app:1", mem_limit: 150m, x-lockstep: {vm: site}}
+"#;
+const PROGRAM: &str = "cat /proc/sys/kernel/random/uuid >/dev/shm/start; trap exit TERM; sleep 9999 & wait";
+const IMAGES: &str = "/var/lib/lockstep/cluster/agent/images";
+
+/// A project whose two services share a VM.
+struct Shop {
+    computers: Computers,
+    _registry: Registry,
+}
+
+impl Shop {
+    /// `settings`: the project's `x-lockstep`.
+    fn up(settings: &str) -> Self {
+        let (registry, mut computers) = (Registry::start(), Computers::cluster(&["a", "b", "c", "you"], 3));
+        for version in 1..=7 {
+            let image = Image::busybox(json!({ "Cmd": ["/bin/sh", "-c", PROGRAM] }));
+            let text = format!("version {version}.");
+            registry.push(&format!("app:{version}"), &image.with(Layer::default().file("version", &text).gzip()));
+        }
+        computers.reach_registry("you", &registry);
+        fs::create_dir(computers.home("you").join("shop")).unwrap();
+        fs::write(computers.home("you").join("shop/compose.yaml"), format!("{FILE}x-lockstep: {settings}\n")).unwrap();
+        let shop = Shop { computers, _registry: registry };
+        shop.update(1);
+        shop
+    }
+
+    fn update(&self, version: u32) {
+        self.computers.run("you", &format!("cd ~/shop; echo VERSION={version} >.env; lockstep compose up --wait"));
+    }
+
+    /// What tells this start of `db` from any other.
+    fn start_of_db(&self) -> String {
+        let read = "cd ~/shop; lockstep compose exec -T db cat /dev/shm/start";
+        eventually("`db` answers", || self.computers.start("you", read).ends().ok()).lines().last().unwrap().into()
+    }
+
+    #[track_caller]
+    fn runs(&self, version: u32, start_of_db: &str) {
+        let read = "cd ~/shop; lockstep compose exec -T app cat /version";
+        self.computers.prints("you", read, &format!("version {version}."));
+        assert_eq!(self.start_of_db(), start_of_db, "`db` has started again");
+    }
+
+    /// The hosts of the primary and the standby, once the VM is protected without the host that is `down`.
+    fn pair(&self, down: &str) -> [&'static str; 2] {
+        eventually("the VM is protected", || {
+            let vm = readme::database(&self.computers).filter(|vm| vm["condition"] == "protected")?;
+            let host = |name: &Value| HOSTS.into_iter().find(|host| name == host && *host != down);
+            Some([host(&vm["runs_on"])?, host(&vm["backups"][0])?])
+        })
+    }
+}
+
+#[test]
+fn a_new_standby_and_a_restore_have_the_images_of_updates() {
+    let shop = Shop::up("{log_quorum: 2/3}");
+    let (computers, start) = (&shop.computers, shop.start_of_db());
+    (2..=3).for_each(|version| shop.update(version));
+    shop.runs(3, &start);
+    computers.refuses("you", &format!("lockstep reset {VM}"), "use `lockstep restart`");
+
+    let [primary, standby] = shop.pair("");
+    computers.crash(standby);
+    shop.pair(standby);
+    computers.run(standby, "true");
+    computers.prints("you", "lockstep cluster status --check", "");
+    computers.crash(primary);
+    shop.runs(3, &start);
+
+    shop.pair(primary);
+    computers.run(primary, "true");
+    shop.update(4);
+    computers.crash_together(&HOSTS);
+    HOSTS.map(|host| computers.start(host, "true")).into_iter().for_each(|booting| drop(booting.ends().unwrap()));
+    shop.runs(4, &start);
+    // The restored primary names the image of the boot to its standby.
+    shop.pair("");
+    shop.update(5);
+    computers.run("you", &format!("lockstep switch {VM}"));
+    shop.runs(5, &start);
+}
+
+#[test]
+fn a_recording_has_the_images_of_updates() {
+    let shop = Shop::up("{log_quorum: none}");
+    let computers = &shop.computers;
+    computers.run("you", &format!("lockstep protect {VM} --keep-last 600s && lockstep restart {VM}"));
+    let start = shop.start_of_db();
+    (2..=4).for_each(|version| shop.update(version));
+    shop.runs(4, &start);
+    computers.run("you", &format!("lockstep save {VM}"));
+    // This computer must get every image from the hosts.
+    computers.run("you", &format!("export XDG_CACHE_HOME=/root/other; lockstep debug {VM} --save /root/saved.log"));
+    computers.prints("you", "lockstep log /root/saved.log --text --only control", "attach ");
+    computers.crash_together(&HOSTS);
+    let replayed = computers.run("you", "XDG_CACHE_HOME=/root/other lockstep replay /root/saved.log");
+    assert!(replayed.contains("equivalent"), "{replayed}");
+}
+
+#[test]
+fn old_images_are_closed_and_deleted() {
+    let shop = Shop::up("{log_quorum: none}");
+    let (computers, start) = (&shop.computers, shop.start_of_db());
+    (2..=7).for_each(|version| shop.update(version));
+    shop.runs(7, &start);
+    for host in shop.pair("") {
+        let replica = "$(pgrep -f 'lockstep (primar[y]|backu[p])')";
+        let open = format!("(cat /proc/{replica}/maps; ls -l /proc/{replica}/fd) | grep -o '{IMAGES}/.*img' | sort -u");
+        // Those of the boot and of the last update.
+        computers.prints(host, &format!("echo open $({open} | wc -l)."), "open 2.");
+    }
+    for host in HOSTS {
+        // An image that has just arrived would stay for two minutes.
+        let kept = format!("grep -aho 'version [0-9]\\.' {IMAGES}/*.img | sort -u | tr -dc 0-9");
+        // The last but one is for `rollback`.
+        computers.prints(host, &format!("touch -cd '1 hour ago' {IMAGES}/*.img; echo kept $({kept})."), "kept 167.");
+    }
+}
