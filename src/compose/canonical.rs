@@ -140,6 +140,7 @@ fn service_value(project: &Project, service: &Service) -> Value {
         "configs": grants(service, "configs"),
         "container_name": service.container_name,
         "depends_on": BTreeMap::from_iter(depends_on),
+        "develop": compact(json!({ "watch": Vec::from_iter(service.develop.triggers.iter().map(trigger)) })),
         "dns": service.dns,
         "dns_search": service.dns_search,
         "environment": service.environment,
@@ -189,6 +190,18 @@ fn kernel_keys(service: &Service) -> serde_json::Map<String, Value> {
         "ulimits": BTreeMap::from_iter(ulimits),
     }));
     keys.as_object().cloned().unwrap_or_default()
+}
+
+fn trigger(trigger: &crate::Trigger) -> Value {
+    let action = crate::develop::ACTIONS.iter().find(|(_, action)| *action == trigger.action).map(|(name, _)| name);
+    compact(json!({
+        "action": action,
+        "ignore": trigger.ignore,
+        "include": trigger.include,
+        "initial_sync": trigger.initial_sync,
+        "path": path(&trigger.path),
+        "target": trigger.target,
+    }))
 }
 
 fn volumes_from(from: &VolumesFrom) -> String {

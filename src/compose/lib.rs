@@ -7,6 +7,7 @@ mod address;
 mod assemble;
 mod blame;
 mod canonical;
+mod develop;
 mod directories;
 mod discover;
 mod dotenv;
@@ -46,6 +47,7 @@ mod words;
 mod yaml;
 
 pub use address::Address;
+pub use develop::{Develop, Trigger, WatchAction};
 pub use discover::has_files;
 pub use error::Error;
 use error::Report;

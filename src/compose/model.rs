@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::address::Address;
+use crate::develop::Develop;
 use crate::inputs::Inputs;
 use crate::lan::Macvlan;
 use crate::limits::{Sysctl, Ulimit};
@@ -161,6 +162,8 @@ pub struct Service {
     pub docker_sockets: Vec<String>,
     /// `x-lockstep.docker_socket`: whether they show all services of the cluster, or only those of its networks.
     pub socket_shows_all: Option<bool>,
+    /// What `watch` does beyond its mounts.
+    pub develop: Develop,
     /// Its `labels`.
     pub labels: BTreeMap<String, String>,
     /// Its `x-lockstep`, with the defaults of the project's.

@@ -55,6 +55,7 @@ pub(crate) fn read<'a>(project: &str, name: &str, field: &Field<'a>, resources: 
         host_aliases: names::host_aliases(field),
         is_in_host_mode: field.get("network_mode").is_some_and(|mode| mode.node.text() == Some("host")),
         labels: labels(field),
+        develop: crate::develop::read(name, field),
         ..Service::default()
     };
     mounts::read(field, &mut service, resources);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use lockstep_hypervisor::net::user::publish::Ports;
 
 use super::state::Link;
-use crate::{DirectoryCopy, Move, Phase, Replacement};
+use crate::{DirectoryCopy, DirectoryEdits, Move, Phase, Replacement};
 
 /// What one step does.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -111,6 +111,10 @@ pub enum OnStorage {
         renames: Vec<(Option<String>, String)>,
     },
     Copy(DirectoryCopy),
+    /// Gives a volume the edits of its directory. The guest refuses those of files that the services have changed.
+    Merge(DirectoryEdits),
+    /// Gives the mounted files of a running service the host's versions.
+    Mirror(String),
     /// Lets these volumes grow by themselves.
     LiftLimits(Vec<String>),
     /// Waits until the volumes of the new VMs have their copies.

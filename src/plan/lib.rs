@@ -120,6 +120,8 @@ pub struct Local {
     pub changed_files: BTreeMap<String, (String, Vec<String>)>,
     /// For each service, the volumes for the `VOLUME`s of the image that this computer has for it.
     pub image_volumes: BTreeMap<String, Vec<String>>,
+    /// Those for the services that start.
+    pub edits: Edits,
     /// The names of Docker's volumes.
     pub docker_volumes: BTreeSet<String>,
 }

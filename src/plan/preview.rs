@@ -161,6 +161,17 @@ impl Preview {
                 let source = format!("from {} ({})", copy.shown, HumanBytes(copy.bytes));
                 self.add("copy", "volume", &copy.volume, [source]);
             }
+            OnStorage::Merge(edits) => {
+                self.add("update", "volume", &edits.volume, [format!("it gets {}", edits.files)])
+            }
+            OnStorage::Mirror(service) => {
+                self.add(
+                    "update",
+                    "service",
+                    service,
+                    ["it gets the mounted files that differ from those of `watch`".into()],
+                );
+            }
             OnStorage::LiftLimits(volumes) => {
                 volumes.iter().for_each(|name| self.add("update", "volume", name, ["it grows by itself".into()]));
             }

@@ -55,6 +55,9 @@ impl Planner<'_> {
         let guarded = BTreeSet::from_iter(booted.iter().chain(renewed.keys().filter(|vm| has_new_image(vm))).cloned());
         let is_expected = guarded.iter().any(has_new_image);
         self.then(OnProject::Guard { guard: Guard::Boots { vms: guarded, services: vms.clone() }, is_expected });
+        for action in local.edits.actions() {
+            self.then(action);
+        }
         self.start_in_order(&selection, &vms, (booted, &renewed), restart)?;
         self.record_interrupted(|all| all.retain(|service| !selection.protected.contains(service)));
         self.then(OnProject::EndUpdate { is_whole: false });

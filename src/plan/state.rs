@@ -10,7 +10,7 @@ use lockstep_operations::networks::Network;
 use lockstep_spec::VmSpec;
 use lockstep_store::catalogue::Catalogue;
 
-use crate::{Move, Parked, Recorded, Selection};
+use crate::{Move, OnStorage, Parked, Recorded, Selection};
 
 /// One observation of a project's surroundings. A planner changes its copy to what its steps will have made of it.
 #[derive(Clone, Debug)]
@@ -96,6 +96,7 @@ pub struct Wanted {
     /// The volumes that get other names by `--data-from`. One without an old name only makes way.
     pub renames: Vec<(Option<String>, String)>,
     pub copies: Vec<DirectoryCopy>,
+    pub edits: Edits,
     pub link: Option<Link>,
     pub schedule: Schedule,
     /// How the project's files differ from the cluster's. `None`: the command stores none.
@@ -111,6 +112,29 @@ pub struct DirectoryCopy {
     /// The directory, as the user would write it.
     pub shown: String,
     pub bytes: u64,
+}
+
+/// What running services and their volumes lack of the host's files, although their settings stay.
+#[derive(Clone, Debug, Default)]
+pub struct Edits {
+    pub directories: Vec<DirectoryEdits>,
+    /// The services that `watch` has given other files than their images have. The user may have undone those edits.
+    pub watched: Vec<String>,
+}
+
+impl Edits {
+    pub(crate) fn actions(&self) -> impl Iterator<Item = OnStorage> {
+        let merges = self.directories.iter().cloned().map(OnStorage::Merge);
+        merges.chain(self.watched.iter().cloned().map(OnStorage::Mirror))
+    }
+}
+
+/// The files that only the user has changed in a directory that has its volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DirectoryEdits {
+    pub volume: String,
+    /// Some of them, as the user would write them.
+    pub files: String,
 }
 
 /// The settings that the files give a VM.

@@ -252,6 +252,9 @@ impl<'a> UpPlanner<'a> {
             self.planner.then(OnStorage::Copy(copy.clone()));
             self.provided.insert(copy.volume.clone());
         }
+        for action in self.wanted.edits.actions() {
+            self.planner.then(action);
+        }
         let services = vms.iter().flat_map(|vm| &vm.services);
         let limited = needlessly_limited(self.planner.project, services, &self.planner.seen.catalogue);
         if !limited.is_empty() {

@@ -15,7 +15,7 @@ use lockstep_image::extended::has_acl;
 use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_operations::volumes;
 use lockstep_operations::volumes::{least_used, unreachable, wait_for_chain};
-use lockstep_plan::{DataChoice, DirectoryCopy};
+use lockstep_plan::{DataChoice, DirectoryCopy, Edits};
 use lockstep_service::names::shown;
 use lockstep_store::catalogue::Known;
 use lockstep_store::chain::storage::BLOCK_BYTES;
@@ -25,12 +25,13 @@ use lockstep_tree::contents::Contents;
 
 use super::Stack;
 use super::data_choice::Decisions;
+use super::edits::forget_bases;
 use super::inventory::Inventory;
 use super::notices::Notices;
 use super::origin::{Directory, Origin, copied_directories, is_blank};
 
 fn describe_image_copy(shown: &str) -> String {
-    format!("{shown} becomes a copy in the image: later files will not appear until `up` or `restart` boots a new copy")
+    format!("{shown} becomes a copy in the image: `up`, `restart` and `watch` bring later edits")
 }
 
 /// Names each directory of the host that the services get only as a copy.
@@ -56,8 +57,8 @@ impl Directory<'_> {
             );
         }
         format!(
-            "{shown} is copied once, into the volume `{volume}`: later files will not appear there, and {shown} itself \
-             is no longer written (lockstep compose cp)"
+            "{shown} is copied once, into the volume `{volume}`: `up`, `restart` and `watch` bring later edits, and \
+             {shown} itself is no longer written (lockstep compose cp)"
         )
     }
 
@@ -244,14 +245,17 @@ impl<'a> Provision<'a> {
             if is_news {
                 note!("{}", directory.describe_existing());
             }
-            if !is_seed && source == Some(volume) {
-                stack.warn_of_edits_in(&inventory, directory).await;
-            }
         }
         let names = Vec::from_iter(copies.iter().map(|copy| format!("{} ({})", copy.shown, HumanBytes(copy.bytes))));
         let full = stack.check_room_for_volumes(&inventory.catalogue, contents).await;
         let full = full.with_context(|| format!("cannot copy {}", names.join(", ")))?;
         Ok(Provision { directories, decisions, copies, full })
+    }
+
+    /// The edits for these services. A directory that gets a new volume, or another one, has none.
+    pub async fn edits(&self, stack: &Stack<'_>, services: &[&Service]) -> anyhow::Result<Edits> {
+        let keeps_volume = |it: &&Directory| self.decisions.source_of(it.volume) == Some(it.volume);
+        stack.edits_of(services, self.directories.iter().filter(keeps_volume)).await
     }
 
     /// Carries the user's choices out, and records whose the existing volumes are.
@@ -281,6 +285,9 @@ impl<'a> Provision<'a> {
         copied.with_context(|| format!("cannot copy {shown} into a volume"))?;
         note!("{}", directory.describe());
         inventory.claim(volume, directory.path).await?;
-        inventory.change(volume, |identity| _ = identity.copied.insert(PathBuf::new(), copied_ns)).await
+        inventory.change(volume, |identity| _ = identity.copied.insert(PathBuf::new(), copied_ns)).await?;
+        forget_bases(volume);
+        stack.settle_edits(directory, Vec::new()).await;
+        Ok(())
     }
 }

@@ -84,7 +84,7 @@ pub(super) struct Identity {
     locations: Vec<Location>,
     /// The projects that are to get the host's files of this directory, although those are older.
     pub readers: BTreeSet<String>,
-    /// The paths in the directory that `cp` has copied in since, and when, in nanoseconds since 1970.
+    /// At the empty path: when the directory was copied, in nanoseconds since 1970. Release 0.8 adds the paths of `cp`.
     pub copied: BTreeMap<PathBuf, u64>,
     /// If it keeps a file: the digest of a version of the host that had nothing new for it.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -45,6 +45,7 @@ pub(crate) async fn delete_volumes(stack: &Stack<'_>, names: impl IntoIterator<I
         let known = Known::read(lockstep_arbiter::catalogue::over(stack.managed.writer.sessions.clone())).await?;
         if known.newest().catalogue.volumes.contains_key(name) {
             volumes::delete(stack.arbiter(), &known, name, false).await?;
+            crate::edits::forget_bases(name);
             print(&format!("volume {name}: deleted\n"))?;
         }
     }

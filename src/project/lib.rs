@@ -16,8 +16,8 @@
 //! | `origin` | which directory such a volume keeps, and the mounts that would hide its data |
 //! | `identity`, `inventory` | whose directory that is, and which volumes may have a directory's data |
 //! | `data_choice` | lets the user choose among those |
-//! | `edits` | warns of files that have changed on the host since |
-//! | `conflicts` | finds those that the services have changed too |
+//! | `edits`, `merge` | find the host's later edits, and carry them in |
+//! | `watch` | does so as they happen, also for other mounts |
 //! | [`files`] | reads a project from the cluster's files |
 //! | `file_volumes` | the volumes that keep what services write to mounted files |
 //! | `backup` | saves and restores all volumes |
@@ -49,7 +49,6 @@ mod apply;
 mod backup;
 mod change;
 mod conditions;
-mod conflicts;
 mod data_choice;
 mod directories;
 mod edits;
@@ -67,6 +66,7 @@ mod kill;
 mod labels;
 mod life_cycle;
 pub mod listing;
+mod merge;
 pub mod moving;
 mod notices;
 mod observe;
@@ -83,6 +83,7 @@ mod safeguard;
 mod test_project;
 pub mod used_images;
 mod vms;
+mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock};

@@ -11,6 +11,7 @@ use std::path::{Component, Path, PathBuf};
 use anyhow::{Context, anyhow, bail, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::local_system::invocation::COMPOSE;
+use lockstep_cluster::records::project_lock::ProjectLock;
 use lockstep_compose::{Condition, Group, Port, Project, PullPolicy, Restart, Service};
 use lockstep_hypervisor::net::user::membership::check_alias;
 use lockstep_hypervisor::process::{GRACE, runtime, signalled};
@@ -22,6 +23,7 @@ use lockstep_spec::boot::LEAST_MIB;
 use lockstep_spec::program::ServiceId;
 use lockstep_store::catalogue::Known;
 
+use crate::apply::Applier;
 use crate::change::up;
 use crate::files::provide_images;
 use crate::listing::State;
@@ -382,6 +384,44 @@ impl<'a> OneOff<'a> {
             }
             Ok((Place { arbiter, vm, container: Some(own.name), is_new: true }, words))
         })
+    }
+
+    /// Does `work` while a pod runs that has only this volume of the service. The caller has the project's `lock`.
+    pub(crate) async fn with_volume<T>(
+        &self,
+        stack: &Stack<'_>,
+        lock: &ProjectLock,
+        volume: &str,
+        work: impl Future<Output = anyhow::Result<T>>,
+    ) -> anyhow::Result<T> {
+        let mut own = self.definition()?.clone();
+        own.volumes.retain(|mount| self.project.volumes[&mount.volume].name == volume);
+        (own.networks, own.ports, own.files, own.volumes_from, own.docker_sockets) = Default::default();
+        let (project, options) = (self.project_of(own), Up::default());
+        let mut images = Images::open(|_, name| bail!("{name} has not been pulled"))?;
+        (images.policy, images.builds) = (Some(PullPolicy::Missing), Some(false));
+        images.for_project(self.project);
+        let mut targets = Targets::new(&project, stack.lone.is_some(), &options, &mut images)?;
+        targets.services.iter_mut().for_each(|settings| *settings = settings.without_image_volumes());
+        let service = ServiceId { project: project.name.clone(), name: self.service.into(), is_one_off: true };
+        let boot = async {
+            let stack = stack.for_project(stack.project);
+            let seen = observe(&stack, &targets.scope(), Intent::Start).await?;
+            let surveyed = targets.survey(&stack, &seen, &Purpose::OneOff(service, self.id), None).await?;
+            let mut applier = Applier::new(&stack, lock);
+            applier.up = Some(&surveyed);
+            applier.apply(&lockstep_plan::one_off(&project, &seen, &surveyed.wanted)?).await?;
+            stack.managed.renewed().await
+        };
+        let result = match Box::pin(boot).await {
+            Ok(()) => work.await,
+            Err(error) => Err(error),
+        };
+        stack.managed.renewed().await?;
+        if self.owns_vm(stack)? == Some(true) {
+            stack.remove(&self.vm, GRACE).await?;
+        }
+        result
     }
 
     /// Removes its own VM, if it has one.

@@ -87,13 +87,6 @@ pub(super) struct FirstCopy {
     pub before_ns: u64,
 }
 
-impl FirstCopy {
-    /// Whether this time, in nanoseconds since 1970, is in its second. All its files have that as their time of birth.
-    pub fn was_made_at(&self, time_ns: i64) -> bool {
-        u64::try_from(time_ns).is_ok_and(|time_ns| (time_ns / 1_000_000_000 + 1) * 1_000_000_000 == self.before_ns)
-    }
-}
-
 /// Whether no guest has given a volume its file system yet.
 pub(super) async fn is_blank(known: &Known, volume: &str) -> anyhow::Result<bool> {
     let head = tempfile::tempfile()?;

@@ -23,3 +23,4 @@ pub mod settings;
 #[cfg(test)]
 #[path = "../../tests/support/test_project.rs"]
 mod test_project;
+pub mod watched;

@@ -36,10 +36,15 @@ impl Write for Digester {
 }
 
 /// What tells a file's contents from all others.
-pub fn digest(mut contents: impl Read) -> io::Result<String> {
+pub fn digest(contents: impl Read) -> io::Result<String> {
+    Ok(format!("{:032x}", version(contents)?))
+}
+
+/// The same as a number.
+pub(crate) fn version(mut contents: impl Read) -> io::Result<u128> {
     let mut digester = Digester(SipHasher13::new());
     io::copy(&mut contents, &mut digester)?;
-    Ok(format!("{:032x}", digester.0.finish128().as_u128()))
+    Ok(digester.0.finish128().as_u128())
 }
 
 struct Reader<'a, D> {

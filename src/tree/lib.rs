@@ -9,7 +9,7 @@
 //! A copy that is set aside goes from `pack` straight to `unpack`, and also has what a volume cannot keep. Docker's own
 //! archives would lose holes, sockets, nanoseconds and most extended attributes.
 //!
-//! [`cp`] talks to a running guest, so its stream is part of the guests' interface.
+//! [`cp`] and [`edits`] talk to a running guest, so their streams are part of the guests' interface.
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
 #![allow(clippy::disallowed_methods, reason = "this crate connects lockstep with the host")]
 
@@ -25,6 +25,7 @@ pub mod cp;
 #[path = "../../tests/support/damage.rs"]
 mod damage;
 pub mod drain;
+pub mod edits;
 pub mod fill;
 pub mod ids;
 mod image;

@@ -22,6 +22,7 @@ mod damaged_records;
 mod divergence;
 mod documentation;
 mod dokuwiki;
+mod edits;
 mod features;
 mod first_up;
 mod gitea;

@@ -157,55 +157,10 @@ fn a_restart_warns_of_edits_and_of_files_that_it_drops() {
     user.write("conf/site", "new");
     let said = user.gets("compose restart").1;
     assert!(said.contains("outside of its volumes: /srv/upload. "), "{said}");
-    let advice = said.lines().find_map(|line| line.split_once("with yours: lockstep "));
-    user.gets(advice.unwrap_or_else(|| panic!("{said}")).1);
     // Without a time of grace, only what is stable survives this.
     let said = user.gets("compose restart").1;
     assert!(!said.contains("warning"), "{said}");
     assert_eq!(says(user, "web", "cat /conf/site"), "new");
-}
-
-#[test]
-fn no_copy_is_advised_over_what_the_service_has_changed() {
-    let project = project("");
-    let user = &project.0;
-    let directories = ["written", "deleted", "unpacked", "logged", "many", "safe"];
-    define(user, &[&format!("db: volumes: [{}]", directories.map(|it| format!("./{it}:/{it}")).join(", "))]);
-    let write = |directory: &str, names: &str, text: &str| {
-        names.chars().for_each(|name| user.write(&format!("{directory}/{name}"), text));
-    };
-    directories.iter().for_each(|directory| write(directory, "abz", "old"));
-    user.gets("compose up -d");
-    // The service has flushed none of this.
-    let script = "echo row | tee -a /written/z /logged/z-wal /safe/z; rm /deleted/z /unpacked/z; chown 7 /safe/a
-                  cp -p /unpacked/a /unpacked/z";
-    says(user, "db", script);
-    directories[..4].iter().for_each(|directory| write(directory, "az", "new"));
-    write("many", "abcdefghi", "new");
-    write("safe", "ac", "new");
-    let warning = |said: &str, directory: &str| {
-        let start = format!("warning: ./{directory} has changed");
-        said.lines().find(|line| line.contains(&start)).unwrap_or_else(|| panic!("{said}")).to_owned()
-    };
-    let said = user.gets("compose up -d").1;
-    for directory in &directories[..3] {
-        assert!(warning(&said, directory).contains(&format!("may have changed ./{directory}/z too")), "{said}");
-    }
-    assert!(warning(&said, "logged").contains("may have changed ./logged/z-wal too"), "{said}");
-    assert!(warning(&said, "many").contains("More than 8 files differ"), "{said}");
-    assert_eq!(said.matches("cp -a").count(), 2, "{said}");
-    let follow = |said: &str| {
-        let advice = warning(said, "safe");
-        advice.split("lockstep ").skip(1).filter(|it| it.contains("cp -a")).for_each(|command| {
-            user.gets(command.trim_end_matches(" && "));
-        });
-    };
-    follow(&said);
-    // What `cp` has written is no change of the service.
-    write("safe", "ad", "newer");
-    follow(&user.gets("compose up -d").1);
-    assert_eq!(says(user, "db", "cd /safe; for file in *; do cat $file; echo; done"), "newer old new newer oldrow");
-    assert!(!user.gets("snapshots list").0.contains("shop"));
 }
 
 #[test]

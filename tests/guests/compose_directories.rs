@@ -29,12 +29,11 @@ fn a_writable_directory_is_copied_once_and_outlives_the_project() {
 
     user.write("data/other", "late");
     let (printed, said) = user.gets("compose up -d");
-    assert_eq!(printed, "shop-db: nothing changes\n");
-    assert!(said.contains("./data has changed since it was copied"), "{said}");
+    assert!(printed.ends_with("has got ./data/other\nshop-db: nothing changes\n"), "{printed}{said}");
     assert!(user.gets("compose down --volumes").1.contains("lockstep volume delete shop_dir-data-"));
     let said = user.gets("compose up -d").1;
     assert!(said.contains("./data is not copied") && !said.contains("is copied"), "{said}");
-    assert_eq!(says(user, "db", "cat /data/*; echo two >>/data/table"), "seed one");
+    assert_eq!(says(user, "db", "cat /data/*; echo two >>/data/table"), "lateseed one");
     assert_eq!(fs::read_to_string(home.join("data/table")).unwrap(), "seed\n");
 
     // The guide's way back to Docker. What the program has written survives its death, synced or not.
@@ -82,7 +81,7 @@ fn copies_are_named_and_only_what_needs_action_is_repeated() {
     for (command, media) in [("config", "./media becomes"), ("up -d", "./media (4 B) becomes")] {
         let said = user.gets(&format!("compose {command}")).1;
         assert!(said.contains(media) && said.contains("./inbox is copied once") && said.contains("a.init"), "{said}");
-        assert_eq!(said.matches("later files will not appear").count(), 2, "{said}");
+        assert_eq!(said.matches("bring later edits").count(), 2, "{said}");
     }
     // The old notice is on another line now.
     define(user, &[&format!("{b}, cpus: 1, labels: ['a=$UNSET']"), a]);

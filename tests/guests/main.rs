@@ -7,6 +7,7 @@ mod compose;
 mod compose_commands;
 mod compose_data;
 mod compose_directories;
+mod compose_edits;
 mod compose_files;
 mod compose_habits;
 mod compose_plans;

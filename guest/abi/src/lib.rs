@@ -6,6 +6,8 @@
 //! missing there, and reads do not return [`pv::MAGIC`].
 #![no_std]
 
+#[doc(hidden)]
+pub mod edit;
 pub mod exec;
 #[doc(hidden)]
 pub mod flags;

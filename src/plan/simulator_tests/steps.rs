@@ -181,7 +181,12 @@ impl Run<'_> {
                 world.delete_volume(volume)
             }),
             OnStorage::SetAside(volumes) => self.write(|world| volumes.iter().try_for_each(|it| world.set_aside(it))),
-            OnStorage::Claim { .. } | OnStorage::Copy(_) | OnStorage::LiftLimits(_) | OnStorage::AwaitCopies => Ok(()),
+            OnStorage::Claim { .. }
+            | OnStorage::Copy(_)
+            | OnStorage::Merge(_)
+            | OnStorage::Mirror(_)
+            | OnStorage::LiftLimits(_)
+            | OnStorage::AwaitCopies => Ok(()),
         }
     }
 

@@ -25,6 +25,8 @@ impl Applier<'_> {
                 self.up()?.file_volumes.carry_out(stack).await
             }
             OnStorage::Copy(copy) => self.up()?.directories.copy(stack, &copy.volume).await,
+            OnStorage::Merge(edits) => Box::pin(stack.carry_edits(&edits.volume, self.lock)).await,
+            OnStorage::Mirror(service) => Box::pin(stack.mirror_once(service)).await,
             OnStorage::LiftLimits(names) => growth::lift_limits(&stack.managed, names.clone()).await,
             OnStorage::AwaitCopies => volumes::wait_for_copies(stack.arbiter(), self.new_volumes.take()).await,
             OnStorage::Delete(name) => delete_volumes(stack, [name]).await,

@@ -159,7 +159,7 @@ pub(crate) async fn local(
     match order {
         Order::Start { .. } | Order::Restart { .. } => {
             let mut starting = scope.vms(project, seen)?;
-            stack.warn_of_edits(&Vec::from_iter(starting.iter().map(|(_, service)| service.clone()))).await?;
+            local.edits = stack.edits_for(&Vec::from_iter(starting.iter().map(|(_, service)| service.clone()))).await?;
             starting.retain(|(vm, service)| matches!(order, Order::Restart { .. }) || !seen.is_active(vm, service));
             for vm in BTreeSet::from_iter(starting.iter().map(|(vm, _)| vm)) {
                 let services = Vec::from_iter(starting.iter().filter(|it| it.0 == *vm).map(|it| it.1.clone()));

@@ -201,6 +201,11 @@ impl<'a> Targets<'a> {
         let file_volumes = Box::pin(FileVolumes::observe(stack, &services, &mounted, arrives)).await?;
         let choices = inbound.map_or(&options.data_from, |inbound| &inbound.choices);
         let directories = Box::pin(Provision::survey(stack, (&services, &arriving), choices, &mut notices)).await?;
+        let edits = match purpose {
+            // This may be the very VM that boots to take the edits.
+            Purpose::OneOff(..) => Default::default(),
+            Purpose::Up | Purpose::Run { .. } => Box::pin(directories.edits(stack, &services)).await?,
+        };
         self.choose_ports(seen)?;
         let (vms, previews) = Box::pin(self.preview(stack, seen, purpose)).await?;
         let of_service =
@@ -211,6 +216,7 @@ impl<'a> Targets<'a> {
             anonymous_volumes: self.services.iter().map(of_service).collect(),
             renames: directories.decisions.renames.clone(),
             copies: directories.copies.clone(),
+            edits,
             link,
             files: files.as_ref().map(|update| update.changes().iter().map(ToString::to_string).collect()),
             schedule: match (&schedule, purpose) {

@@ -137,7 +137,7 @@ impl Folder<'_> {
         let outgoing = (!self.bind.read_only).then(|| format!("{others} will not see what it writes"));
         let effects = Vec::from_iter(incoming.into_iter().chain(outgoing)).join(", and ");
         let advice = match self.bind.read_only && !self.is_written_by_project() {
-            true => "If that matters, run `lockstep compose up -d` after each change, or",
+            true => "If that matters, run `lockstep compose up -d` after each change, keep `watch` running, or",
             false => "If that matters, exchange the files with `lockstep compose cp`, or",
         };
         let reason = format!("it gets only a copy of {}, so {effects}", self.shown);
@@ -149,7 +149,7 @@ impl Folder<'_> {
         let product = PRODUCTS.into_iter().find(|it| !self.bind.read_only && self.is_called(&format!("{it} {it}s")))?;
         let reason =
             format!("no {product} will reach the host, because it writes to a volume instead of {}", self.shown);
-        // A copy into the folder itself would pass for an edit, of which `up` warns.
+        // A copy into the folder itself would pass for an edit.
         let from = shlex::try_quote(&format!("{}:{}", self.service.name, self.bind.target)).ok()?.into_owned();
         let advice = Advice::say(format!("Fetch them into another folder with `lockstep compose cp {from} FOLDER`"));
         Some(Finding::caveat(Kind::SharedFolder, reason, advice))
@@ -161,8 +161,9 @@ impl Folder<'_> {
         let sources = files.iter().filter(|file| has_extension(file, SOURCE_EXTENSIONS)).count();
         let has_settings = self.is_called(SETTINGS) || Path::new(&self.bind.target).starts_with("/etc");
         let reason =
-            format!("later edits in {} will not reach it, because it is copied once, into a volume", self.shown);
-        let words = "Copy each with `lockstep compose cp`. If it only reads the folder, let `up` bring them: write";
+            format!("later edits in {} do not reach it by themselves, because it is copied into a volume", self.shown);
+        let words = "Carry them in with `lockstep compose up -d` or `watch`. To let deletions arrive too, if it only reads \
+                     the folder, write";
         let advice = Advice::write(words, self.read_only_line());
         (2 * sources > files.len() || has_settings && !files.is_empty())
             .then(|| Finding::caveat(Kind::CopiedFolder, reason, advice))

@@ -114,7 +114,7 @@ fn a_copied_folder_says_which_files_will_not_arrive() {
 }
 
 #[test]
-fn edits_do_not_reach_a_writable_folder() {
+fn edits_of_a_writable_folder_need_a_command() {
     for (files, target, is_edited) in [
         (&["site"][..], "/etc/nginx/conf.d", true),
         (&["configuration.yaml", "home.db", "home.log"], "/config", true),
@@ -131,7 +131,7 @@ fn edits_do_not_reach_a_writable_folder() {
         };
         let (line, advice) = (verdict(""), format!("write `- \"./site:{target}:ro\"`"));
         assert_eq!(
-            line.contains("but later edits in ./site will not reach it") && line.contains(&advice),
+            line.contains("but later edits in ./site do not reach it by themselves") && line.contains(&advice),
             is_edited,
             "{line}"
         );

@@ -18,7 +18,8 @@ use lockstep_runtime::report;
 use lockstep_runtime::single::Single;
 use siphasher::sip128::{Hasher128, SipHasher13};
 
-use crate::errno::{Answer, ENOENT};
+use crate::errno::{Answer, EINVAL, ENOENT};
+use crate::fs::files::{Open, Regular};
 use crate::fs::{Attributes, Change, Condition, Dentry, RenameMode, TYPE, mode};
 use crate::memory::user;
 use crate::paths::{self, names};
@@ -47,8 +48,10 @@ struct Choices {
 
 static CHOICES: Single<Option<Rc<Choices>>> = Single::new(None);
 
-fn read(file: &Rc<Dentry>, mut take: impl FnMut(&[u8]) -> Answer<()>) -> Answer<()> {
-    let (from, mut buffer) = (open_dentry(file.clone(), O_RDONLY)?, vec![0; PIECE_BYTES]);
+/// Passes the contents of a file to `take`, piece by piece. Programs get no event of that.
+pub fn read(file: &Rc<Dentry>, mut take: impl FnMut(&[u8]) -> Answer<()>) -> Answer<()> {
+    let from = Open::new(Rc::new(Regular::new(&file.node).ok_or(EINVAL)?), O_RDONLY);
+    let mut buffer = vec![0; PIECE_BYTES];
     loop {
         // Like a system call, this lets other threads run after a tick.
         sched::begin_call();
@@ -69,13 +72,14 @@ fn append_to(file: &Rc<Dentry>) -> Answer<impl Fn(&[u8]) -> Answer<()>> {
     })
 }
 
-fn digest(file: &Rc<Dentry>) -> Answer<String> {
+/// What tells a file's contents from all others.
+pub fn digest(file: &Rc<Dentry>) -> Answer<u128> {
     let mut hasher = SipHasher13::new();
     read(file, |bytes| {
         hasher.write(bytes);
         Ok(())
     })?;
-    Ok(format!("{:032x}", hasher.finish128().as_u128()))
+    Ok(hasher.finish128().as_u128())
 }
 
 fn existing(volume: &Rc<Dentry>, name: &[u8]) -> Answer<Option<Rc<Dentry>>> {
@@ -108,8 +112,8 @@ fn replace(volume: &Rc<Dentry>, name: &[u8], fill: impl FnOnce(&Rc<Dentry>) -> A
     volume.node.sync(false)
 }
 
-/// Brings what the user has changed in `given` into the volume, unless the program has changed the same.
-fn merge(volume: &Rc<Dentry>, given: &Rc<Dentry>, path: &[u8]) -> Answer<()> {
+/// The contents of [`BASE`]. Empty: the volume is new.
+fn record(volume: &Rc<Dentry>) -> Answer<String> {
     let mut record = Vec::new();
     if let Some(base) = existing(volume, BASE)? {
         read(&base, |bytes| {
@@ -117,7 +121,23 @@ fn merge(volume: &Rc<Dentry>, given: &Rc<Dentry>, path: &[u8]) -> Answer<()> {
             Ok(())
         })?;
     }
-    let record = user::text(&record);
+    Ok(user::text(&record))
+}
+
+/// The digest of the user's version that the volume has got last.
+pub fn base(volume: &Rc<Dentry>) -> Answer<u128> {
+    u128::from_str_radix(record(volume)?.lines().next().unwrap_or_default(), 16).map_err(|_| EINVAL)
+}
+
+/// Records that the volume has got the user's version with this digest.
+pub fn set_base(volume: &Rc<Dentry>, digest: u128) -> Answer<()> {
+    let new = format!("{digest:032x}\n{}", record(volume)?.split_once('\n').unwrap_or_default().1);
+    replace(volume, BASE, |base| append_to(base)?(new.as_bytes()))
+}
+
+/// Brings what the user has changed in `given` into the volume, unless the program has changed the same.
+fn merge(volume: &Rc<Dentry>, given: &Rc<Dentry>, path: &[u8]) -> Answer<()> {
+    let (record, digest) = (record(volume)?, |file: &Rc<Dentry>| digest(file).map(|digest| format!("{digest:032x}")));
     let (old_digest, old_access) = record.split_once('\n').unwrap_or_default();
     let (found, mut new_digest) = (given.node.attributes(), digest(given)?);
     let access = format!("{:o} {} {}\n", found.mode & !TYPE, found.user, found.group);

@@ -21,7 +21,7 @@
 //! | `oom_score_adj=` | that of its processes |
 //! | `stop=` | the number of its stop signal |
 
-mod kept_file;
+pub mod kept_file;
 mod layer;
 pub mod settings;
 mod tree;

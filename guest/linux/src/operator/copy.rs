@@ -41,7 +41,7 @@ pub(super) fn write_all(to: &Open, mut bytes: &[u8]) -> Answer<()> {
     Ok(())
 }
 
-fn read_exactly(from: &Open, mut to: &mut [u8]) -> Answer<()> {
+pub(super) fn read_exactly(from: &Open, mut to: &mut [u8]) -> Answer<()> {
     sched::begin_call();
     while !to.is_empty() {
         match from.read(None, to)? {

@@ -2,6 +2,7 @@
 //! containers.
 
 mod copy;
+mod edit;
 mod health;
 mod launch;
 pub mod pod;

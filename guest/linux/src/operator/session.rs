@@ -187,6 +187,9 @@ impl Ends {
         } else if let Some(path) = fields.first(field::WRITE) {
             let [input, _, errors] = pipes()?;
             copy::write(path, &input, &errors)?;
+        } else if fields.order() == Some(lockstep_abi::edit::ORDER.as_bytes()) {
+            let [input, output, _] = pipes()?;
+            super::edit::serve(fields.first(field::CONTAINER), &input, &output)?;
         } else if let Some(order) = fields.order() {
             let answer =
                 pod::obey(order, fields.first(field::CONTAINER), &Vec::from_iter(fields.all(field::ARGUMENT)))?;

@@ -58,6 +58,7 @@ pub fn clear_rights(file: &Dentry) -> Answer<()> {
 
 /// Sets the size of a regular file.
 pub fn truncate(file: &Dentry, size: u64) -> Answer<()> {
+    super::exclusive::wait_for(file.node.attributes().id());
     permit_size(file, size)?;
     clear_rights(file)?;
     file.node.change(Change { size: Some(size), modified_ns: Some(clock::wall_ns()), ..Change::default() })?;

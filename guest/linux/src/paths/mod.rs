@@ -1,6 +1,7 @@
 //! Paths: finds the files that they name, and changes them with the rights of the running thread.
 
 pub mod contents;
+pub mod exclusive;
 pub mod names;
 pub mod permission;
 pub mod walk;

@@ -151,6 +151,7 @@ pub fn open_dentry(dentry: Rc<Dentry>, flags: u32) -> Answer<Rc<Open>> {
     let file: Rc<dyn File> = match (dentry.node.open(flags), attributes.mode & TYPE) {
         (Some(made), _) => made?,
         (_, mode::REGULAR) => {
+            paths::exclusive::wait_for(attributes.id());
             let writes = flags & O_ACCMODE != O_RDONLY;
             user = Some(User::new(attributes.id(), if writes { Purpose::Write } else { Purpose::Read })?);
             lease::break_all(attributes.id(), writes || flags & O_TRUNC != 0, flags & O_NONBLOCK == 0)?;

@@ -160,6 +160,8 @@ pub(super) enum Command {
     ///
     /// A service that is stopped has the files of its volumes and of its image.
     Cp(CopyArgs),
+    /// Carry edits of mounted files and folders into the running services, and carry out `develop.watch`
+    Watch(super::watch::WatchArgs),
     /// Kill the services' programs, or send them another signal
     Kill {
         /// The signal, by name or number
@@ -544,6 +546,7 @@ impl Command {
             | Command::Images { named, .. }
             | Command::Top(named)
             | Command::Build { named, .. } => named.services.clone(),
+            Command::Watch(args) => args.named.services.clone(),
             Command::Stats(args) => args.named.services.clone(),
             Command::Events(args) => args.named.services.clone(),
             Command::Exec { words, .. } => vec![words[0].to_string_lossy().into_owned()],

@@ -42,7 +42,7 @@ enum Need {
 
 fn need(command: &Command) -> Need {
     match command {
-        Command::Up(_) | Command::Run(_) => Need::Mounts,
+        Command::Up(_) | Command::Run(_) | Command::Watch(_) => Need::Mounts,
         Command::Pull { .. } | Command::Build { .. } | Command::Config { .. } | Command::Check { .. } => Need::Settings,
         Command::Backup { .. } | Command::Restore { .. } | Command::Rollback { .. } => Need::Volumes,
         Command::Cp(_) | Command::Start { .. } | Command::Restart { .. } | Command::Stop { .. } => Need::Optional,
@@ -58,6 +58,7 @@ fn check_without_folder(args: &ComposeArgs, name: &str) -> anyhow::Result<()> {
         Command::Build { .. } | Command::Up(UpArgs { build: true, .. }) | Command::Run(RunArgs { build: true, .. }) => {
             bail!("the cluster keeps no build contexts: build in a folder that has those of `{name}`")
         }
+        Command::Watch(_) => bail!("`watch` needs a folder with the files of `{name}`: {checkout}"),
         Command::Down { to_docker: true, .. } | Command::Up(UpArgs { from_docker: true, .. }) => {
             bail!("Docker needs a folder for `{name}`. Write one, and run this command there: {checkout}")
         }
@@ -116,8 +117,9 @@ pub(super) fn project(args: &ComposeArgs, arbiter: Option<&ArbiterUri>) -> anyho
         Err(_) if source.stored.is_some() && need == Need::Optional => return only_name(),
         project => project?,
     };
-    let is_left_to_up =
-        |warning: &String| matches!(args.command, Command::Up(_)) && project.notices.contains_key(warning);
+    let is_left_to_up = |warning: &String| {
+        matches!(args.command, Command::Up(_) | Command::Watch(_)) && project.notices.contains_key(warning)
+    };
     let warnings = project.warnings.iter().filter(|it| need >= Need::Volumes && !is_left_to_up(it));
     warnings.for_each(|warning| note!("warning: {warning}"));
     if project.is_stored() { without_folder(project, &asked, &args.command) } else { Ok(project) }

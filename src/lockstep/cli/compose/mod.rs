@@ -10,6 +10,7 @@ mod one_off;
 mod plan;
 mod reports;
 mod stats;
+mod watch;
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -199,6 +200,7 @@ async fn operate(stack: &Stack<'_>, command: Command) -> anyhow::Result<()> {
         | Command::Version { .. }
         | Command::Run(_)
         | Command::Cp(_)
+        | Command::Watch(_)
         | Command::Ls { .. }
         | Command::Exec { .. }
         | Command::Pull { .. }
@@ -333,6 +335,7 @@ pub fn run(mut args: ComposeArgs) -> anyhow::Result<ExitCode> {
     match args.command {
         Command::Run(options) => return one_off::run(&project, arbiter, options),
         Command::Cp(options) => return one_off::copy(&project, arbiter, &options),
+        Command::Watch(options) => watch::run(&project, arbiter, options)?,
         Command::Up(options) => return up(&project, arbiter, options),
         command @ (Command::Pull { .. } | Command::Build { .. }) => get_images(&project, &command)?,
         Command::Config { format, quiet, services, volumes, directories, images } => print(&match format.as_deref() {

@@ -8,7 +8,6 @@ use anyhow::ensure;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_compose::Project;
 use lockstep_hypervisor::process::runtime;
-use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_project::one_off::{OneOff, Place, Run};
 use lockstep_project::{FirstUp, Stack};
 use lockstep_service::images::Images;
@@ -101,11 +100,10 @@ pub(super) fn copy(project: &Project, arbiter: Option<&ArbiterUri>, args: &CopyA
     let (service, written) = args.in_guest()?;
     let (one_off, mut images) = (OneOff::new(project, arbiter, &service)?, Images::open(pull::pull)?);
     let result = aside(|| one_off.copy(written, &mut images)).map(target);
-    let began_ns = wall_clock_ns();
     let status = end(one_off, result.and_then(|(hosts, container)| args.copy(&hosts, &container)))?;
     if let Some(destination) = written.filter(|_| status == ExitCode::SUCCESS) {
         runtime()?.block_on(async {
-            Stack::open(project, arbiter).await?.note_copy(args.source.as_ref(), &service, destination, began_ns).await
+            Stack::open(project, arbiter).await?.note_copy(args.source.as_ref(), &service, destination).await
         })?;
     }
     Ok(status)
