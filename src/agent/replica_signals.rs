@@ -87,7 +87,7 @@ impl ManagedReplica {
         let asked_at = Instant::now();
         let grace = timeout(LAST_READ_TIMEOUT, self.read_grace(&mut None)).await.ok().flatten().unwrap_or(grace);
         sleep_until(asked_at + grace).await;
-        stop::sync(Port::at(&self.console)).await;
+        stop::sync_for_the_end(Port::at(&self.console)).await;
         self.control.request_stop();
     }
 }

@@ -96,10 +96,10 @@ impl Ending<'_> {
     }
 
     /// Lets the guest's kernel write what it has cached. Other guests, and older kernels, refuse that.
-    async fn sync(self) -> Result<(), WritesLost> {
+    async fn sync(self, argument: u64) -> Result<(), WritesLost> {
         let (_addresses, hosts) = watch::channel(self.ports.addresses.to_vec());
         tokio::select! {
-            _ = Order { verb: pod::SYNC, ..Order::default() }.give(self.ports.vm, hosts, Duration::MAX) => Ok(()),
+            _ = Order { verb: pod::SYNC, argument, ..Order::default() }.give(self.ports.vm, hosts, Duration::MAX) => Ok(()),
             waited = self.await_disk(DISK_TIMEOUT) => waited.map(drop),
         }
     }
@@ -109,7 +109,7 @@ impl Ending<'_> {
         if self.ends_within(grace).await? {
             return Ok(());
         }
-        self.sync().await?;
+        self.sync(pod::LAST_SYNC).await?;
         match force(self.ports, tell).await {
             // It has ended by itself at the last moment.
             Err(error) if !error.is::<WritesLost>() && matches!(self.look().await?, Guest::Ended) => Ok(()),
@@ -130,7 +130,12 @@ async fn force(ports: Ports<'_>, tell: impl Fn(&str, &str) -> anyhow::Result<()>
 
 /// Lets the guest that runs at this console port write what it has cached, as far as it can.
 pub async fn sync(Port { address, vm }: Port<'_>) {
-    let _ = Ending { ports: Ports { addresses: &[address.into()], vm }, asked: address }.sync().await;
+    let _ = Ending { ports: Ports { addresses: &[address.into()], vm }, asked: address }.sync(0).await;
+}
+
+/// The same for a guest whose grace is over. It also kills its containers, and saves their layers.
+pub async fn sync_for_the_end(Port { address, vm }: Port<'_>) {
+    let _ = Ending { ports: Ports { addresses: &[address.into()], vm }, asked: address }.sync(pod::LAST_SYNC).await;
 }
 
 impl Ports<'_> {

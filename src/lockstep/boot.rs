@@ -97,7 +97,11 @@ fn linux_program(launch: &Launch, root: &Root, disk: Option<&DiskPort>, unkept: 
         Root::ThisHost(more) => program::Root::ThisHost(more),
         Root::Container(name) => bail!("only an agent knows where the root image of {name} is"),
     };
-    launch.options.boot(root, &launch.arguments, disk.map_or(&[], |disk| disk.parts()), unkept)
+    let mut linux = launch.options.boot(root, &launch.arguments, disk.map_or(&[], |disk| disk.parts()), unkept)?;
+    if let Some(slot) = disk.and_then(DiskPort::layers_slot) {
+        linux.command_line.insert_str(0, &format!("layers={slot} "));
+    }
+    Ok(linux)
 }
 
 /// Adds what depends on the machine to the command line of a program's kernel.

@@ -61,7 +61,7 @@ pub async fn order_start(managed: &Managed, name: &str) -> anyhow::Result<Vm> {
     Ok(before)
 }
 
-/// Begins the removal of a VM that has ended, with its machine log. With a `grace`, any other VM is stopped first.
+/// Begins the removal of a VM that has ended, with its machine log and its hidden volume. With a `grace`, any other VM is stopped first.
 pub async fn begin_removal(managed: &mut Managed, name: &str, grace: Option<Duration>) -> anyhow::Result<()> {
     let view = managed.view()?;
     if grace.is_none() && view.unreadable_specs.contains_key(name) {
@@ -92,6 +92,7 @@ pub async fn begin_removal(managed: &mut Managed, name: &str, grace: Option<Dura
         });
         delete.await?;
     }
+    lockstep_store::layers::delete(&known, name).await?;
     stop_timeouts(&managed.writer.sessions).change(|all| _ = all.remove(name)).await
 }
 

@@ -24,6 +24,8 @@ pub(super) const END_RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a stop waits for a guest that is about to start.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// After any grace but none, a guest is told to write its cache back and to save its layers.
+const LEAST_GRACE: Duration = Duration::from_millis(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Stops a VM that agents may manage. The agents are informed, so that they do not start it again.
@@ -34,6 +36,9 @@ pub async fn stop(name: &str, managed: &Managed, grace: Duration) -> anyhow::Res
 
 /// Like `stop`, for a caller that looks after the services of a shared VM.
 pub(super) async fn stop_guest(name: &str, managed: &Managed, grace: Duration) -> anyhow::Result<ExitCode> {
+    // For a Compose service, no grace means SIGKILL as in Docker, and not a power failure.
+    let is_service = |vm: &Vm| vm.program().own_service().is_some() || !vm.program().containers.is_empty();
+    let grace = if managed.view()?.vms.get(name).is_some_and(is_service) { grace.max(LEAST_GRACE) } else { grace };
     let stop = || async { Ports::of(name, &managed.consoles(name).await?).stop(Some(name), grace).await };
     let mut loss = None;
     loop {

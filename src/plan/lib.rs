@@ -83,7 +83,7 @@ pub enum Warning {
     Text(String),
     /// A new VM will wait for a host that can be its standby.
     NoStandby { vm: String, spec: Box<VmSpec>, reasons: PlacementErrors },
-    /// A service of this VM is about to stop, and loses what it has written outside of its volumes.
+    /// A service of this VM is about to stop, and its guest may lose what it has written outside of its volumes.
     Unsaved { vm: String, service: String },
 }
 

@@ -31,7 +31,10 @@ impl Planner<'_> {
             let services = Vec::from_iter(vms.iter().filter(|it| it.0 == *vm).map(|it| it.1.clone()));
             if restart.is_some() {
                 let unsaved = |service: &String| Warning::Unsaved { vm: vm.clone(), service: service.clone() };
-                self.plan.warnings.extend(services.iter().map(unsaved));
+                // A container that restarts in its running VM keeps its files.
+                if !self.spec_of(vm)?.program().is_supervised() {
+                    self.plan.warnings.extend(services.iter().map(unsaved));
+                }
             } else {
                 self.check_not_lost(vm)?;
             }

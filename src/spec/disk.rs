@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use lockstep_hypervisor::disk::spec::{DiskSpec, DiskSpecError};
+use lockstep_hypervisor::disk::spec::{DiskSpec, DiskSpecError, Format};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::as_text;
@@ -22,6 +22,18 @@ impl Disk {
     pub fn replicated(volumes: &[NamedVolume]) -> Option<Self> {
         let mut images = volumes.iter().map(|volume| PathBuf::from(format!("chain://{}", volume.name)));
         Some(Disk::of_volumes(DiskSpec::of_volumes(images.next()?, images.collect())))
+    }
+
+    /// The disk of the VM `vm` with its hidden volume behind the `named` ones. Any other disk has no place for it.
+    pub(crate) fn with_layers(named: Option<&Disk>, vm: &str) -> Option<Self> {
+        let hidden = PathBuf::from(format!("chain://{}", lockstep_store::layers::volume_of(vm)));
+        let Some(named) = named else { return Some(Disk::of_volumes(DiskSpec::of_volumes(hidden, Vec::new()))) };
+        let mut disk = named.clone();
+        if disk.spec.format == Some(Format::Volumes) && disk.spec.remote.is_some() {
+            disk.spelling += &format!(",also={}", hidden.display());
+            disk.spec.also.push(hidden);
+        }
+        Some(disk)
     }
 
     /// The disk that [`DiskSpec::of_volumes`] has made.

@@ -334,6 +334,11 @@ impl VmSpec {
         others.chain([first.clone()]).collect()
     }
 
+    /// Whether its guest keeps what its containers write outside of their volumes, and so has a hidden volume.
+    pub fn has_layers(&self) -> bool {
+        self.program().is_supervised() || self.undecoded.as_ref().is_some_and(|it| it.has_instance())
+    }
+
     /// How many images its disk has.
     pub fn disk_images(&self) -> usize {
         self.disk_spec().map_or(0, |disk| 1 + disk.also.len())

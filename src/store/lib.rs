@@ -16,6 +16,8 @@
 //! | [`transfer`] | exports, imports and clones volumes |
 //! | [`users`] | finds out whether a process still uses a volume |
 //! | `growth` | which volumes grow by themselves, and the room for that |
+//! | [`placement`] | chooses the nodes of a new volume |
+//! | [`layers`] | names the hidden volume of a VM |
 //! | [`wire`], [`link`] | frames, and the connections that carry them |
 //! | [`machine_log`] | replicates the log of a virtual machine over a quorum of nodes |
 
@@ -29,10 +31,12 @@ mod clock;
 pub mod daemon;
 mod extents;
 pub mod growth;
+pub mod layers;
 pub mod link;
 pub mod machine_log;
 pub mod marks;
 pub mod nbd;
+pub mod placement;
 pub mod space;
 pub mod transfer;
 pub mod uncached;

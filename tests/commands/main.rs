@@ -10,6 +10,7 @@ mod cluster;
 mod command_line;
 mod compose;
 mod compose_builds;
+mod compose_layers;
 mod console {
     pub mod cluster;
 }

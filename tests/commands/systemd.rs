@@ -94,13 +94,19 @@ fn a_cluster_is_set_up_restarted_rebooted_shut_down_and_removed() {
 fn two_hosts_and_a_witness_shut_down_one_by_one_or_together() {
     let computers = &cluster("--witness");
     protect(computers, "db", "--primary a --backup b --restart always");
+    // This one has no volume.
+    let service = "{image: diarist:1, mem_limit: 272m, working_dir: /data, restart: always}";
+    computers.run("a", &format!("echo 'services: {{app: {service}}}' >compose.yaml; lockstep compose -p shop up -d"));
+    tells(computers, "shop-app", "boot");
     HOSTS.iter().for_each(|host| computers.shut_down(&[host]));
     boot_all(computers);
     tells(computers, "db", "boot saved boot");
+    tells(computers, "shop-app", "boot saved boot");
     computers.prints("a", IS_HEALTHY, "");
     computers.shut_down(&HOSTS);
     boot_all(computers);
     tells(computers, "db", "boot saved boot saved boot");
+    tells(computers, "shop-app", "boot saved boot saved boot");
 }
 
 #[test]

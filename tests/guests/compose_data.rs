@@ -147,17 +147,13 @@ fn another_project_gets_neither_foreign_data_nor_an_empty_directory() {
 }
 
 #[test]
-fn a_restart_warns_of_edits_and_of_files_that_it_drops() {
+fn a_restart_carries_edits_in() {
     let project = project("");
     let user = &project.0;
     define(user, &["web: volumes: [./conf:/conf]"]);
     user.write("conf/site", "old");
     user.gets("compose up -d");
-    says(user, "web", "mkdir -p /tmp /srv; echo 1 | tee /tmp/scratch /srv/upload");
     user.write("conf/site", "new");
-    let said = user.gets("compose restart").1;
-    assert!(said.contains("outside of its volumes: /srv/upload. "), "{said}");
-    // Without a time of grace, only what is stable survives this.
     let said = user.gets("compose restart").1;
     assert!(!said.contains("warning"), "{said}");
     assert_eq!(says(user, "web", "cat /conf/site"), "new");

@@ -10,6 +10,7 @@ mod compose_directories;
 mod compose_edits;
 mod compose_files;
 mod compose_habits;
+mod compose_layers;
 mod compose_plans;
 mod containers;
 mod docker_socket;

@@ -72,6 +72,12 @@ impl Layer {
         self
     }
 
+    /// Another name of an earlier file.
+    pub fn hard_link(mut self, path: &str, target: &str) -> Self {
+        self.0.append_link(&mut header(EntryType::Link, 0o755, 0, 0), path, target).expect("memory");
+        self
+    }
+
     /// A file or directory of this host, at the same path. Links are followed.
     pub fn of_host(self, path: &Path) -> Self {
         if path.is_dir() {

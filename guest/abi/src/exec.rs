@@ -184,6 +184,8 @@ pub mod pod {
     pub const SIGNAL: &str = "signal";
     /// Makes all changes of the volumes durable.
     pub const SYNC: &str = "sync";
+    /// The argument of [`SYNC`] when the power is about to be cut. Containers are killed first, and their layers saved.
+    pub const LAST_SYNC: u64 = 1;
     /// Answers with some of the files that a container would lose at its end, one on each line, and with no status.
     pub const UNSAVED: &str = "unsaved";
     /// Answers with a line for each process of a container, and with no status. Single spaces separate its number, that

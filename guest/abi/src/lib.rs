@@ -367,6 +367,16 @@ pub mod volumes {
     pub const USAGE: [usize; 4] = [USED, AVAILABLE, INODES, FREE_INODES];
 }
 
+/// The hidden volume for the writable layers of containers. It is in the [slot](volumes) that the setting `layers=` names,
+/// after all named volumes. It reads as zeros until it is written, and its contents are the guest's business.
+#[doc(hidden)]
+pub mod layers {
+    /// Its size in bytes. Only what is written takes space.
+    pub const BYTES: u64 = 1 << 40;
+    /// Offset in the slot of a sector that begins with the bytes (u64) which the storage can still take. 0: unknown.
+    pub const ROOM: u64 = BYTES;
+}
+
 /// A report: a message of the guest's kernel to the operator of the machine, separate from the console output of
 /// programs.
 pub mod report {

@@ -244,6 +244,8 @@ fn process_ends(process: &Process, status: u32) {
 /// Ends the machine after its first process has ended with this `wait` status.
 fn end(status: u32) -> ! {
     fs::volume::unmount();
+    // It reports a failure itself.
+    let _ = container::layer::save_all();
     console::flush();
     net::shut_down();
     gate::exit(operator::exit_status(status))

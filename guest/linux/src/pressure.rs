@@ -29,10 +29,14 @@ static MAY_WATCH: AtomicBool = AtomicBool::new(false);
 
 /// Takes over the RAM.
 pub fn init() {
-    memory::init(fs::volume::reclaim, || {
-        let [stack, addresses, data, locked] = [RLIMIT_STACK, RLIMIT_AS, RLIMIT_DATA, RLIMIT_MEMLOCK].map(limits::soft);
-        Limits { stack, addresses, data, locked: if credentials::may(CAP_IPC_LOCK) { u64::MAX } else { locked } }
-    });
+    memory::init(
+        || memory::pages::spill::reclaim() & fs::volume::reclaim(),
+        || {
+            let [stack, addresses, data, locked] =
+                [RLIMIT_STACK, RLIMIT_AS, RLIMIT_DATA, RLIMIT_MEMLOCK].map(limits::soft);
+            Limits { stack, addresses, data, locked: if credentials::may(CAP_IPC_LOCK) { u64::MAX } else { locked } }
+        },
+    );
     MAY_WATCH.store(pv::present() && pv::read(DISCARD) == DISCARD_MOST_PAGES, Relaxed);
 }
 
@@ -54,11 +58,13 @@ pub fn relieve() {
     }
 }
 
-/// Frees all that is also on a disk. Returns whether that has ended the shortage.
+/// Frees all that is also on a disk, or can go there. Returns whether that has ended the shortage.
 fn free_caches() -> bool {
     frames::has_room(0) || {
         memory::unmap_stored_pages();
         fs::volume::write_back();
+        fs::hidden::make_room(0);
+        while !frames::has_room(0) && fs::hidden::spill_some() {}
         frames::has_room(0)
     }
 }
@@ -101,6 +107,7 @@ fn kill_largest() {
 
 /// Called between threads. Begins to watch free memory if the host keeps much of it. A guest without any sets no timer.
 pub fn watch() {
+    fs::hidden::poll();
     if MAY_WATCH.load(Relaxed) && frames::has_idle() {
         MAY_WATCH.store(false, Relaxed);
         frames::unneeded();

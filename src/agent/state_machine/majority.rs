@@ -22,8 +22,9 @@ pub(super) const VOTER_TIMEOUT_NS: u64 = 30 * SECOND_NS;
 
 /// Whether a VM has to end. One with a log stalls instead, and loses nothing at a shutdown.
 pub(super) fn is_affected(vm: &Vm) -> bool {
-    let disk = vm.spec.as_ref().filter(|spec| spec.is.log.is_none()).and_then(|spec| spec.is.disk_spec());
-    disk.is_some_and(|disk| matches!(disk.remote, Some(Remote::Chain(_))) && !disk.read_only)
+    let Some(spec) = vm.spec.as_ref().map(|spec| &spec.is).filter(|spec| spec.log.is_none()) else { return false };
+    spec.has_layers()
+        || spec.disk_spec().is_some_and(|disk| matches!(disk.remote, Some(Remote::Chain(_))) && !disk.read_only)
 }
 
 /// Whether a host has said that it takes the majority with it.

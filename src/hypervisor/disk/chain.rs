@@ -13,6 +13,7 @@
 
 mod calls;
 mod last_write;
+mod layers;
 mod several;
 #[cfg(test)]
 mod simulator_tests;
@@ -27,12 +28,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use lockstep_arbiter::catalogue;
 use lockstep_machine::machine::blocks::SECTOR;
+use lockstep_machine::machine::snapshot::DiskConfig;
 use lockstep_os::task;
 use lockstep_store::catalogue::{Catalogue, CatalogueError, Known, Owner as Entry, Writer as LastWriter};
 use lockstep_store::chain::lineage::LogMark;
 use lockstep_store::chain::message::Refusal;
 use lockstep_store::client::{ChainVolume, refusal};
 use lockstep_store::growth;
+use lockstep_store::layers::is_hidden;
 use lockstep_store::machine_log::client::Progress;
 use lockstep_store::volume::Volume as _;
 use lockstep_store::wire::MAX_DATA;
@@ -40,7 +43,8 @@ use tokio::sync::watch;
 
 use self::calls::Calls;
 use self::last_write::LastWrite;
-use self::several::{Other, Several};
+use self::layers::Layers;
+use self::several::{Other, Several, WithLayers};
 use super::DiskError;
 use super::fence::{Fencing, Right, passed_by};
 use super::growth::{Growing, Grows};
@@ -77,7 +81,7 @@ struct Volume {
     /// The number of the machine log that this host writes, and how much of it is durable.
     log: Mutex<Option<(u64, watch::Receiver<Progress>)>>,
     /// The last field: its thread runs the connections.
-    calls: Calls,
+    calls: Arc<Calls>,
 }
 
 #[derive(Clone, Default)]
@@ -106,6 +110,24 @@ fn is_unknown(error: &io::Error) -> bool {
 }
 
 impl Volume {
+    fn new(known: Known, (name, number): (&str, u64), vm: &str, may_grow: bool, calls: Arc<Calls>) -> Arc<Self> {
+        Arc::new(Volume {
+            known,
+            name: name.into(),
+            number,
+            path: format!("chain://{name}").into(),
+            vm: vm.into(),
+            may_grow,
+            restores: false.into(),
+            reader: Mutex::default(),
+            writer: Mutex::default(),
+            claiming: Mutex::default(),
+            last_write: LastWrite::default(),
+            log: Mutex::default(),
+            calls,
+        })
+    }
+
     /// A new client for this generation. `None`: for the one that has the volume.
     fn client(&self, generation: Option<u64>) -> io::Result<Arc<ChainVolume>> {
         self.calls.wait(ChainVolume::open_without_timeout(self.known.clone(), self.number, generation)).map(Arc::new)
@@ -460,9 +482,24 @@ impl Fencing for Arc<Volume> {
 pub(super) fn open(spec: &DiskSpec, owner: Owner, name: &str, grows: Grows) -> Result<Opened, DiskError> {
     let failed = |source| DiskError::Image { what: "open", path: spec.file.clone(), source };
     let vm = entered_name(owner).map_err(failed)?;
+    let layers = spec.layers().map(|name| open_layers(spec, &vm, name).map(|it| (name.to_owned(), it))).transpose()?;
+    let has_nodes = layers.as_ref().is_some_and(|(_, layers)| layers.has_nodes());
+    let last = layers.clone().map(|(name, layers)| (name, Box::new(layers) as Box<dyn Growing>));
+    let of_slots = |media: Vec<_>| {
+        let volumes = Volumes::new(media, &|name| !is_hidden(name) && grows(name)).map_err(failed)?;
+        let size = volumes.size();
+        Ok::<_, DiskError>(with_faults(spec, volumes, size, 1))
+    };
+    let (metadata_path, locks) = (spec.file.clone(), Vec::new());
+    if let Some((_, layers)) = layers.clone().filter(|(hidden, _)| hidden == name) {
+        let (image, fences) = (of_slots(Vec::from_iter(last))?, Some(Box::new(layers) as Box<dyn Fencing>));
+        let (metadata, contents) = (Some(ImageMetadata::new(&vm, spec.mode).map_err(failed)?), DiskConfig::ONLY_LAYERS);
+        let (parts, seen, keeps_layers) = (Vec::new(), 0, has_nodes);
+        return Ok(Opened { image, parts, keeps_layers, locks, contents, metadata, metadata_path, fences, seen });
+    }
     let (first, seen, metadata) = open_volume(spec, &vm, name)?;
     let mut others = Vec::new();
-    for name in spec.also.iter().filter_map(|image| chain_volume(image)) {
+    for name in spec.also.iter().filter_map(|image| chain_volume(image)).filter(|name| Some(*name) != spec.layers()) {
         let (volume, seen, metadata) = open_volume(spec, &vm, name)?;
         let metadata = metadata.ok_or_else(|| failed(io::ErrorKind::ReadOnlyFilesystem.into()))?;
         others.push(Other { volume, metadata, seen: Mutex::new(seen) });
@@ -471,17 +508,19 @@ pub(super) fn open(spec: &DiskSpec, owner: Owner, name: &str, grows: Grows) -> R
     let parts: Vec<u64> = all().map(|volume| volume.known_size() / SECTOR).collect();
     let image = if first.may_grow {
         let media = all().map(|volume| (volume.name.clone(), Box::new(volume.clone()) as Box<dyn Growing>));
-        let volumes = Volumes::new(media, grows).map_err(failed)?;
-        let size = volumes.size();
-        with_faults(spec, volumes, size, 1)
+        of_slots(media.chain(last).collect())?
     } else {
         with_faults(spec, first.clone(), parts[0] * SECTOR, 1)
     };
     // The order of the volumes counts too.
     let identities = metadata.iter().chain(others.iter().map(|other| &other.metadata)).map(ImageMetadata::disk);
     let contents = identities.fold(0, |all: u128, own| all.rotate_left(1) ^ own);
-    let fences = (!spec.read_only).then(|| Box::new(Several { first, others }) as Box<dyn Fencing>);
-    Ok(Opened { image, parts, locks: Vec::new(), contents, metadata, metadata_path: spec.file.clone(), fences, seen })
+    let named = Several { first, others };
+    let fences = (!spec.read_only).then(|| match layers {
+        Some((_, layers)) => Box::new(WithLayers { named, layers }) as Box<dyn Fencing>,
+        None => Box::new(named),
+    });
+    Ok(Opened { image, parts, keeps_layers: has_nodes, locks, contents, metadata, metadata_path, fences, seen })
 }
 
 /// Opens one volume for the VM that has the name `vm` in the catalogue. Also returns the number of its entry, and its
@@ -519,22 +558,18 @@ fn open_volume(spec: &DiskSpec, vm: &str, name: &str) -> Result<(Arc<Volume>, u6
         return Err(DiskError::VolumeInUse { volume: name.into() });
     }
     let (seen, metadata) = found.map_or((0, None), |(number, metadata)| (number, Some(metadata)));
-    let volume = Arc::new(Volume {
-        known,
-        name: name.into(),
-        number: record.number,
-        path,
-        vm: vm.into(),
-        may_grow: spec.format == Some(Format::Volumes),
-        restores: false.into(),
-        reader: Mutex::default(),
-        writer: Mutex::default(),
-        claiming: Mutex::default(),
-        last_write: LastWrite::default(),
-        log: Mutex::default(),
-        calls,
-    });
-    Ok((volume, seen, metadata))
+    let may_grow = spec.format == Some(Format::Volumes);
+    Ok((Volume::new(known, (name, record.number), vm, may_grow, calls.into()), seen, metadata))
+}
+
+fn open_layers(spec: &DiskSpec, vm: &str, name: &str) -> Result<Arc<Layers>, DiskError> {
+    let path = format!("chain://{name}");
+    let failed = |source| DiskError::Image { what: "open", path: path.clone().into(), source };
+    let arbiter = spec.arbiter.as_ref().ok_or_else(|| DiskError::NoArbiter { path: spec.file.clone() })?;
+    let register = catalogue::open(arbiter).map_err(io::Error::other).map_err(failed)?;
+    let calls = Calls::start(path.clone()).map_err(failed)?;
+    let known = calls.wait(async { Known::read(register).await.map_err(io::Error::other) }).map_err(failed)?;
+    Ok(Layers::new(known, name, vm, calls))
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@
 //! | `qcow2` | reads and writes qcow2 images |
 //! | `nbd` | uses an export of an NBD server as an image |
 //! | `chain` | uses a volume of storage nodes as an image |
+//! | `missing` | stands in for the hidden volume in a copy of a VM |
 //! | [`copy`] | tracks which parts of an image a new backup lacks |
 //! | [`metadata`] | reads and writes the image metadata: VM, generation, role, clean or not |
 //! | [`fence`] | allows only the host that went live last to change a shared image |
@@ -33,6 +34,7 @@ mod joined;
 pub mod lock;
 pub mod medium;
 pub mod metadata;
+mod missing;
 mod nbd;
 pub mod open;
 pub mod port;

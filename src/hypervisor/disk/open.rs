@@ -40,8 +40,10 @@ impl Owner<'_> {
 pub struct Opened {
     /// The image, or several joined ones.
     pub image: Image,
-    /// The number of sectors of each image.
+    /// The number of sectors of each image, without the hidden volume.
     pub parts: Vec<u64>,
+    /// Whether a hidden volume follows them, for which there are storage nodes.
+    pub keeps_layers: bool,
     /// The locks on the images.
     pub locks: Vec<Lock>,
     /// The image's metadata file. `None`: the image is read-only and has none.
@@ -115,7 +117,7 @@ pub(super) fn open_growing(spec: &DiskSpec, owner: Owner, grows: Grows) -> Resul
         image.write_through();
     }
     let fences = is_fenced.then(|| Box::new(fences) as Box<dyn Fencing>);
-    Ok(Opened { image, parts, locks, metadata, metadata_path, fences, seen, contents })
+    Ok(Opened { image, parts, keeps_layers: false, locks, metadata, metadata_path, fences, seen, contents })
 }
 
 /// The image files of a disk.

@@ -29,7 +29,8 @@ use super::engine::{Flaw, Shared, State};
 use super::image::{Buffer, ImageError};
 use super::lock::Lock;
 use super::metadata::{ImageMetadata, ImageRole};
-use super::open::{Opened, Owner, open_growing};
+use super::missing::Missing;
+use super::open::{Opened, Owner, open_growing, with_faults};
 use super::queue::{Comparison, OwnRead, Queue, ReadBudget};
 use super::spec::{DiskSpec, Mode};
 use super::{DiskError, Mismatch};
@@ -59,6 +60,7 @@ pub struct DiskPort {
     /// Held while the metadata file of a separate image is changed.
     metadata_lock: Mutex<()>,
     parts: Vec<u64>,
+    keeps_layers: bool,
     /// Keeps the locks until the threads have ended.
     _locks: Vec<Lock>,
 }
@@ -78,8 +80,22 @@ impl DiskPort {
     /// Opens the image. Nothing is changed before [`go_live`](Self::go_live). Of its named volumes, those whose names
     /// `grows` accepts grow by themselves.
     pub fn open(spec: &DiskSpec, owner: Owner, grows: &dyn Fn(&str) -> bool) -> Result<Arc<Self>, DiskError> {
-        let Opened { image, parts, locks, metadata, metadata_path, fences, seen, contents } =
-            open_growing(spec, owner, grows)?;
+        Self::start(spec, owner, open_growing(spec, owner, grows)?)
+    }
+
+    /// The disk for a copy of a guest that [needs none](lockstep_machine::machine::snapshot::Boot::needs_disk), but has
+    /// a hidden volume. Its reads and writes fail.
+    pub fn for_copy(vm: &str, config: &DiskConfig) -> Result<Arc<Self>, DiskError> {
+        let spec = DiskSpec { mode: Mode::Separate, ..DiskSpec::of_volumes("the hidden volume".into(), Vec::new()) };
+        let image = with_faults(&spec, Missing, config.sectors.saturating_mul(SECTOR), 1);
+        let (parts, keeps_layers, locks, metadata, metadata_path, fences, seen, contents) = Default::default();
+        let opened = Opened { image, parts, keeps_layers, locks, metadata, metadata_path, fences, seen, contents };
+        let disk = Self::start(&spec, Owner::Alone(vm), opened)?;
+        disk.configure(config).map(|()| disk)
+    }
+
+    fn start(spec: &DiskSpec, owner: Owner, opened: Opened) -> Result<Arc<Self>, DiskError> {
+        let Opened { image, parts, keeps_layers, locks, metadata, metadata_path, fences, seen, contents } = opened;
         let queue = Queue::new(spec.mode, spec.backup_reads, image.align());
         let shared = Shared::new(image, spec.file.clone(), fences, State::new(queue, metadata, seen, contents));
         let started = shared.start();
@@ -100,6 +116,7 @@ impl DiskPort {
             metadata_path,
             metadata_lock: Mutex::default(),
             parts,
+            keeps_layers,
             _locks: locks,
         }))
     }
@@ -141,6 +158,11 @@ impl DiskPort {
     /// The number of sectors of each image.
     pub fn parts(&self) -> &[u64] {
         &self.parts
+    }
+
+    /// The slot of the hidden volume, if the disk has one that can be stored.
+    pub fn layers_slot(&self) -> Option<usize> {
+        self.keeps_layers.then_some(self.parts.len())
     }
 
     /// The disk's configuration for a guest that boots here.

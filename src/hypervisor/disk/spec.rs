@@ -98,6 +98,12 @@ impl DiskSpec {
         }
     }
 
+    /// The name of the VM's hidden volume, if that is its last part.
+    pub fn layers(&self) -> Option<&str> {
+        let last = chain_volume(self.also.last().unwrap_or(&self.file));
+        last.filter(|name| self.format == Some(Format::Volumes) && lockstep_store::layers::is_hidden(name))
+    }
+
     /// The path of the image's metadata file.
     pub(super) fn metadata_path(&self) -> PathBuf {
         self.stamp.clone().unwrap_or_else(|| self.file.with_added_extension("lockstep"))

@@ -270,7 +270,7 @@ impl Medium for Volumes {
                 available_bytes: told.map(|[_, available, ..]| available),
             }
         };
-        self.0.iter().map(usage).collect()
+        self.0.iter().filter(|slot| !lockstep_store::layers::is_hidden(&slot.name)).map(usage).collect()
     }
 
     fn lacks_room(&self) -> bool {

@@ -7,6 +7,8 @@ use lockstep_admin::lookup::Access;
 use lockstep_cluster::state::Vm;
 use lockstep_hypervisor::process::runtime;
 use lockstep_operations::orders::Managed;
+use lockstep_store::catalogue::Known;
+use lockstep_store::layers;
 
 use super::args::hosts::LookupArgs;
 
@@ -42,6 +44,8 @@ pub fn run(args: ForgetArgs) -> anyhow::Result<ExitCode> {
         let rest = if runs { "; its processes keep running, without management" } else { "" };
         super::print(&format!("{}: forgotten{rest}\n", args.vm))?;
         if let Some(spec) = spec.map(|spec| spec.is).filter(|_| !runs) {
+            let known = Known::read(lockstep_arbiter::catalogue::open(&managed.arbiter)?).await?;
+            layers::delete(&known, &args.vm).await?;
             for volume in spec.volumes() {
                 note!("its volume stays, until: lockstep volume delete {volume}");
             }

@@ -147,7 +147,7 @@ pub fn make(catalogue: &CatalogueArgs, name: &str, when: When, to: &Path) -> any
             Place::Archive(archive, snapshot) => stream::open_archived(archive, name, snapshot, file.path()).await?,
         })
     })?;
-    ensure!(reader.boot().disk.is_none(), "`{name}` has a disk, and its contents of that moment are not known");
+    ensure!(!reader.boot().needs_disk(), "`{name}` has a disk, and its contents of that moment are not known");
     let _fetching = lockstep_cluster::files::images::fetch_when_needed(&catalogue.arbiter, None)?;
     if let Some(id) = reader.boot().root {
         runtime.block_on(lockstep_cluster::files::images::open(&catalogue.arbiter, id, None))?;

@@ -101,7 +101,7 @@ pub(super) fn replay_to<R: Read + Send + 'static>(
     watch: &Arc<Watch>,
     progress: impl Fn(u64),
 ) -> anyhow::Result<Replayed> {
-    let has_disk = reader.boot().disk.is_some();
+    let has_disk = reader.boot().needs_disk();
     let to = file.to_owned();
     let replayed = snapshot_maker::make(reader, when, watch, progress, move |snapshot| {
         replace(&to, |out| Ok(snapshot.write(out)?))

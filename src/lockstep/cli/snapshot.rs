@@ -81,7 +81,7 @@ fn take(port: Port<'_>, mut out: &File) -> anyhow::Result<Taken> {
             FrameKind::Transfer => {
                 let boot = decode_boot(frame.payload).map_err(std::io::Error::other)?;
                 bar.set_length(boot.memory_bytes);
-                taken.disk = boot.disk.is_some();
+                taken.disk = boot.needs_disk();
             }
             FrameKind::Chunk => {
                 // The progress is the highest page received so far. Pages of zeros are not sent.

@@ -162,7 +162,7 @@ pub fn run(args: StoreArgs) -> anyhow::Result<ExitCode> {
         let report = move || -> AnyFuture<Report> { Box::pin(report(own.clone())) };
         args.http.ordering_at(&arbiter).serve(|| Source::cluster(arbiter), Box::new(report)).await?;
         let (listener, nbd) = ((listener, address), (nbd, nbd_address));
-        let has_disk = |snapshot: &Path| Some(LogReader::open(snapshot).ok()?.boot().disk.is_some());
+        let has_disk = |snapshot: &Path| Some(LogReader::open(snapshot).ok()?.boot().needs_disk());
         let (retention, _history) = Retention::start(&data, has_disk)?;
         // Any other directory may be an agent's.
         let fetched = OwnImages { data: data.clone(), of_snapshots: ImagesOfLogs::default() };

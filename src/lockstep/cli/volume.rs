@@ -26,6 +26,7 @@ use lockstep_store::chain::snapshots::Snapshot;
 use lockstep_store::chain::storage::BLOCK_BYTES;
 use lockstep_store::client::ChainVolume;
 use lockstep_store::growth::INITIAL_BYTES;
+use lockstep_store::layers;
 use lockstep_store::link;
 use lockstep_store::transfer::make_snapshot;
 use lockstep_store::wire::{DiskHealth, NodeState, VolumeState};
@@ -399,7 +400,7 @@ async fn list(args: &CatalogueArgs, json: bool) -> anyhow::Result<String> {
     let newest = args.read().await?.newest();
     let mut table = Table::new(["VOLUME", "SIZE", "NODES", "COMPLETE"]);
     let mut lines = String::new();
-    for (name, volume) in &newest.catalogue.volumes {
+    for (name, volume) in newest.catalogue.volumes.iter().filter(|(name, _)| !layers::is_hidden(name)) {
         let complete = volume.chain.members.iter().filter(|member| member.complete).map(|member| member.node);
         lines += &format!("{}\n", json!({ "name": name, "volume": volume }));
         let (nodes, complete) = (numbers(volume.nodes.iter().copied()), numbers(complete));

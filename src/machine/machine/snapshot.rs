@@ -76,6 +76,18 @@ pub struct DiskConfig {
     pub identity: u128,
 }
 
+impl DiskConfig {
+    /// The identity of a disk that has nothing but the [hidden volume](lockstep_abi::layers).
+    pub const ONLY_LAYERS: u128 = 1;
+}
+
+impl Boot {
+    /// Whether a state of the guest is of no use without its disk as it was then.
+    pub fn needs_disk(&self) -> bool {
+        self.disk.is_some_and(|disk| disk.identity != DiskConfig::ONLY_LAYERS)
+    }
+}
+
 /// Version of [`MachineState`].
 pub const STATE_VERSION: u32 = 1;
 

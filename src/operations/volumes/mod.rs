@@ -14,52 +14,24 @@ pub use delete::delete;
 pub use local::Local;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_spec::mounts::NamedVolume;
-use lockstep_store::catalogue::{Catalogue, Known, NodeRecord, SizedBy};
-use lockstep_store::chain::config::NodeId;
+use lockstep_store::catalogue::{Known, NodeRecord, SizedBy};
 use lockstep_store::growth::INITIAL_BYTES;
 use lockstep_store::link;
-use lockstep_store::wire::{DiskHealth, NodeState};
-use tokio::task::JoinSet;
+pub use lockstep_store::placement::{COPIES, NODE_TIMEOUT, health_of, least_used, unreachable};
+use lockstep_store::wire::NodeState;
 use tokio::time::{sleep, timeout};
 
 pub use self::local::data_directory;
 pub use self::replace::{replace, staged_name};
 
-/// The number of copies, if the user does not name the nodes.
-pub const COPIES: usize = 3;
 /// How long the nodes of a new volume may take to form its chain before this is reported.
 pub const CHAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time between two polls at what the nodes do.
 pub const POLL_PAUSE: Duration = Duration::from_millis(100);
-/// How long a node may take to tell its state.
-pub const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of a node. `None`: it does not answer.
 pub async fn state_of(node: &NodeRecord) -> Option<NodeState> {
     timeout(NODE_TIMEOUT, link::state_of(node)).await.ok()?
-}
-
-/// The state of a node, and the condition of its disk. `None`: it does not answer.
-pub async fn health_of(node: &NodeRecord) -> Option<(NodeState, DiskHealth)> {
-    timeout(NODE_TIMEOUT, link::health_of(node)).await.ok()?
-}
-
-/// The nodes that do not answer, or whose disk is sick.
-pub async fn unreachable(catalogue: &Catalogue) -> Vec<NodeId> {
-    let mut asked = JoinSet::new();
-    for (node, record) in catalogue.nodes.clone() {
-        asked.spawn(async move { (!matches!(health_of(&record).await, Some((_, DiskHealth::Ok)))).then_some(node) });
-    }
-    asked.join_all().await.into_iter().flatten().collect()
-}
-
-/// The nodes that keep the fewest volumes. Those that are `unreachable` come last.
-pub fn least_used(catalogue: &Catalogue, unreachable: &[NodeId]) -> Vec<NodeId> {
-    let uses = |node: &NodeId| catalogue.volumes.values().filter(|volume| volume.nodes.contains(node)).count();
-    let mut nodes: Vec<NodeId> = catalogue.nodes.keys().copied().collect();
-    nodes.sort_by_key(|node| (unreachable.contains(node), uses(node)));
-    nodes.truncate(COPIES);
-    nodes
 }
 
 /// Waits until all nodes of a new volume have it, or says that some do not.

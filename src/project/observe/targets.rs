@@ -280,6 +280,13 @@ impl<'a> Targets<'a> {
 
     /// Leaves out the volumes that only images ask for, if the cluster cannot have any.
     fn check_storage(&mut self, seen: &Observed) {
+        let is_new = |name: &String| seen.view.vms.get(name).is_none_or(|vm| vm.spec.is_none());
+        if seen.catalogue.nodes.is_empty() && self.services.iter().any(|it| is_new(&it.vm)) {
+            note!(
+                "files outside of volumes must fit into memory, and end with their VM: there are no storage nodes \
+                 (lockstep agent --store)"
+            );
+        }
         for settings in self.services.iter_mut().filter(|_| seen.catalogue.nodes.is_empty()) {
             for NamedVolume { directory, .. } in &settings.image_volumes {
                 note!(

@@ -98,8 +98,9 @@ impl Launch {
         if by == BootedBy::Agents && matches!(self.guest, GuestKind::Booted { .. }) {
             return Ok(());
         }
+        let hidden = usize::from(disk.layers().is_some());
         let (named, slots) =
-            (mounts.named.len(), if disk.format == Some(Format::Volumes) { 1 + disk.also.len() } else { 0 });
+            (mounts.named.len(), if disk.format == Some(Format::Volumes) { 1 + disk.also.len() - hidden } else { 0 });
         ensure!(slots > 0 || named == 0, "--disk and --volume NAME:DIR exclude each other: the volumes are the disk");
         ensure!(slots == named, "the disk has {slots} volumes (format=volumes): give --volume NAME:DIR for each");
         Ok(())

@@ -10,6 +10,7 @@ use super::{GuestKind, Launch, Processor, Protection, Root};
 use crate::VmSpec;
 use crate::address::Address;
 use crate::card::Link;
+use crate::disk::Disk;
 use crate::options::Options;
 use crate::stored::BootRecord;
 use crate::stored::words::without_address;
@@ -53,10 +54,17 @@ impl Handover<'_> {
             Start::Standby => Launch::of_devices(self.spec)?,
         };
         launch.options.vm.address = self.address();
+        launch.disk = self.disk();
         if let (Some(card), Some(device), None) = (&mut launch.card, self.tap, &launch.options.vm.address) {
             card.link = Link::Tap(device.into());
         }
         Ok(launch)
+    }
+
+    /// The VM's disk. No record names the hidden volume.
+    fn disk(&self) -> Option<Disk> {
+        let named = self.spec.disk.as_ref();
+        if self.spec.has_layers() { Disk::with_layers(named, self.vm) } else { named.cloned() }
     }
 
     /// The VM's own address. If it is routed, its parent is the TAP device.
@@ -98,8 +106,8 @@ impl Handover<'_> {
         let (spec, boots) = (BootRecord::of(self.spec), matches!(self.start, Start::Boot { .. }));
         let mut words = Vec::new();
         let mut add = |more: &[&str]| words.extend(more.iter().map(|word| (*word).to_owned()));
-        if let Some(disk) = &spec.disk {
-            add(&["--disk", disk]);
+        if let Some(disk) = self.disk().map(|disk| disk.spelling().into()).or(spec.disk.clone()) {
+            add(&["--disk", &disk]);
         }
         if let Some((card, typed)) = spec.net.as_ref().zip(self.spec.net.as_ref()) {
             let link = match typed.link() {
@@ -151,6 +159,26 @@ mod tests {
         assert!(format!("{:#}", boot.launch().unwrap_err()).contains("later"));
         let words = boot.words().unwrap().join(" ");
         assert!(words.starts_with("--net tap=t,later=1 ") && words.ends_with(" --later=1 --"), "{words}");
+    }
+
+    #[test]
+    fn every_replica_of_a_container_with_an_instance_has_the_hidden_volume() {
+        let named = "chain://a,format=volumes";
+        for (options, disk, expected) in [
+            (r#""--instance=1""#, None, Some("chain://.layers.vm,format=volumes")),
+            (r#""--pod=a:instance=1""#, Some(named), Some("chain://a,format=volumes,also=chain://.layers.vm")),
+            (r#""--instance=1","--later""#, None, Some("chain://.layers.vm,format=volumes")),
+            (r#""--container""#, Some(named), Some(named)),
+            (r#""--container""#, None, None),
+        ] {
+            let record =
+                format!(r#"{{"guest":{{"root":"/r","options":[{options}]}},"disk":{}}}"#, serde_json::json!(disk));
+            let spec = VmSpec::from_bytes(record.as_bytes()).unwrap();
+            let standby = Handover { vm: "vm", spec: &spec, tap: None, start: Start::Standby };
+            assert_eq!(standby.launch().unwrap().disk, expected.map(|disk| disk.parse().unwrap()), "{record}");
+            assert_eq!(standby.words().unwrap().join(" ").contains(".layers."), expected != disk);
+            assert!(spec.volumes().iter().all(|volume| volume == "a"));
+        }
     }
 
     #[test]

@@ -98,6 +98,14 @@ impl Undecoded {
         if self.log.is_some() { Err(self.error()) } else { Ok(()) }
     }
 
+    /// Whether the options are among these settings, and give a container an instance. No replica starts without the
+    /// hidden volume that this implies.
+    pub(crate) fn has_instance(&self) -> bool {
+        let of_pod = |word: &str| word.strip_prefix("--pod=")?.split_once(':').map(|(_, option)| option.to_owned());
+        let option = |word: &String| of_pod(word).or_else(|| word.strip_prefix("--").map(String::from));
+        self.options.iter().flatten().filter_map(option).any(|option| option.split('=').next() == Some("instance"))
+    }
+
     /// The decoded value, if there is one.
     fn note<T>(&mut self, decoded: anyhow::Result<T>) -> Option<T> {
         decoded.inspect_err(|error| _ = self.reason.get_or_insert_with(|| format!("{error:#}"))).ok()

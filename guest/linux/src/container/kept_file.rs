@@ -186,6 +186,19 @@ pub(super) fn provide(volume: &Rc<Dentry>, given: &Rc<Dentry>, path: &[u8]) -> A
     volume.child(FILE)
 }
 
+/// Deletes the [`JOURNALS`] beside the `file` at `path`, if that was written after the layer with them was saved. That is
+/// so when the VM was lost, and SQLite would put their old pages into the newer database.
+pub(super) fn drop_stale_journals(file: &Dentry, root: &Rc<Dentry>, path: &[u8], saved_ns: u64) -> Answer<()> {
+    let [_, modified_ns, changed_ns] = file.node.attributes().times_ns;
+    for beside in JOURNALS.map(|end| [path, end].concat()) {
+        let is_in_layer = paths::find(root, &beside, false).is_ok_and(|journal| journal.shares_mount(root));
+        if is_in_layer && modified_ns.min(changed_ns) > saved_ns {
+            names::unlink(root, &beside, false)?;
+        }
+    }
+    Ok(())
+}
+
 /// Moves the [`JOURNALS`] that the volume has beside the file at `path`, where the program had them.
 pub(super) fn hand_over_journals(volume: &Rc<Dentry>, root: &Rc<Dentry>, path: &[u8]) -> Answer<()> {
     for end in JOURNALS {

@@ -1,41 +1,167 @@
 //! A container's root file system: its image, and what it has written over that.
+//!
+//! A layer lasts as long as its container's instance. It is saved on the [hidden volume](crate::fs::hidden) when the
+//! machine ends, and loaded at the container's first start after the next boot.
 
-use alloc::rc::Rc;
+use alloc::collections::BTreeMap;
+use alloc::rc::{Rc, Weak};
+use alloc::string::String;
 use alloc::vec::Vec;
+use core::cell::Cell;
 
-use crate::errno::Answer;
+use lockstep_runtime::report;
+use lockstep_runtime::single::Single;
+
+use super::{Settings, layer_format};
+use crate::clock;
+use crate::errno::{self, Answer, ENODEV};
+use crate::fs::hidden::{self, Reader, SavedPages};
 use crate::fs::image::Image;
-use crate::fs::{self, Node, system};
+use crate::fs::memory::difference::{self, Builder};
+use crate::fs::{self, Context, Dentry, Node, disk, system};
+use crate::memory::pages::spill::Owner;
+use crate::process::thread::Thread;
+
+/// The files in `/etc` that each start writes anew, as in Docker.
+const GENERATED: [&str; 3] = ["hostname", "hosts", "resolv.conf"];
+
+/// The layers that are to be saved, by the names of their containers.
+static OPEN: Single<BTreeMap<String, Weak<Layer>>> = Single::new(BTreeMap::new());
 
 /// See the module. Its files are freed when it is dropped.
 pub struct Layer {
+    name: String,
     /// The `instance=` of its container. Empty: it lasts for one run.
     pub instance: Vec<u8>,
     /// What is below it.
     pub image: Option<Image>,
     /// Its root directory.
     pub root: Rc<dyn Node>,
+    /// When it was saved, if it was loaded and its container has not run since.
+    pub(super) saved_ns: Cell<Option<u64>>,
+    owner: Rc<Owner>,
+}
+
+/// Takes the hidden volume in this slot of the disk. `root`: the machine's.
+pub(super) fn init(root: &Rc<Dentry>, slot: u64) -> Answer<()> {
+    hidden::init(&disk::find().ok_or(ENODEV)?, slot);
+    Thread::kernel(Context::at(root), hidden::maintain);
+    Ok(())
+}
+
+/// Deletes what is saved of containers that the machine no longer has.
+pub fn delete_others(names: &[String]) {
+    // If the volume cannot be read, the start of each container says so.
+    let _ = hidden::get().map(|hidden| hidden.retain(|saved, _| names.iter().any(|name| name.as_bytes() == saved)));
+}
+
+/// Saves the layers that have changed. After a failure, the next boot finds their earlier states.
+pub fn save_all() -> Answer<()> {
+    let Some(hidden) = hidden::get() else { return Ok(()) };
+    let open = Vec::from_iter(OPEN.borrow_mut().values().filter_map(Weak::upgrade));
+    let changed = Vec::from_iter(open.into_iter().filter(|layer| layer.owner.has_changed.take()));
+    let saved = hidden.save(|saver| {
+        let mut add = |layer: &Rc<Layer>| {
+            saver.add((layer.name.as_bytes(), &layer.instance), &layer.owner, |to| {
+                to.number(layer.saved_ns.get().unwrap_or_else(clock::wall_ns))?;
+                difference::describe(&layer.root, |record| layer_format::write(to, record))
+            })
+        };
+        // One layer may fit where another does not.
+        changed.iter().map(&mut add).fold(Ok(()), Answer::and)
+    });
+    saved.inspect_err(|error| {
+        changed.iter().for_each(|layer| layer.owner.has_changed.set(true));
+        report!("linux: cannot save the files outside of volumes: {}", errno::name(*error));
+    })
 }
 
 impl Layer {
+    fn new(name: &str, instance: Vec<u8>, number: u64, image: Option<Image>, owner: Rc<Owner>) -> Rc<Self> {
+        let root = fs::memory::layer(number, image.clone(), owner.clone());
+        Rc::new(Layer { name: name.into(), instance, image, root, saved_ns: Cell::new(None), owner })
+    }
+
     /// One that is not kept, with this number of a file system.
     pub fn temporary(number: u64, image: Option<Image>) -> Rc<Self> {
-        Rc::new(Layer { instance: Vec::new(), root: fs::memory::new(number, image.clone(), 0o755), image })
+        Self::new("", Vec::new(), number, image, Rc::default())
     }
 
-    /// That of the container with this name, at its first start.
-    pub fn open(_name: &str, instance: Vec<u8>, image: Image) -> Answer<Rc<Self>> {
-        let root = fs::memory::new(system::unique(), Some(image.clone()), 0o755);
-        Ok(Rc::new(Layer { instance, image: Some(image), root }))
+    /// That of the container with this name, at its first start. It has what was saved for the same instance.
+    pub fn open(name: &str, instance: Vec<u8>, image: Image) -> Answer<Rc<Self>> {
+        let layer = Self::new(name, instance, system::unique(), Some(image), Rc::default());
+        if let Some(hidden) = hidden::get() {
+            let loaded = hidden.load_layer((name.as_bytes(), &layer.instance), |from, pages| layer.load(from, pages));
+            loaded.inspect_err(|_| {
+                report!("linux: cannot load the files that `{name}` has outside of its volumes; `down` deletes them")
+            })?;
+        }
+        layer.owner.has_changed.set(false);
+        Ok(layer.register())
     }
 
-    /// The same changes over another image. The container does not run.
+    fn register(self: Rc<Self>) -> Rc<Self> {
+        OPEN.borrow_mut().insert(self.name.clone(), Rc::downgrade(&self));
+        self
+    }
+
+    fn load(&self, from: &mut Reader, saved: &SavedPages) -> Answer<()> {
+        self.saved_ns.set(Some(from.number()?));
+        let mut builder = Builder::new(&self.root)?;
+        loop {
+            if let Some((pages, contents)) = builder.apply(layer_format::read(from, saved, &self.owner)?)? {
+                pages.take_over(&contents.pages, contents.base_bytes);
+            }
+            if builder.is_outside() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// The same changes over another image. The container does not run. Unless this fails, `self` loses its contents.
     pub fn rebase(&self, image: Image) -> Answer<Rc<Self>> {
-        Self::open("", self.instance.clone(), image)
+        hidden::make_room(fs::memory::bytes_of_names(&self.root));
+        let layer = Self::new(&self.name, self.instance.clone(), system::unique(), Some(image), self.owner.clone());
+        layer.saved_ns.set(self.saved_ns.get());
+        let (mut builder, mut moves) = (Builder::new(&layer.root)?, Vec::new());
+        self.generate(|| {
+            difference::describe(&self.root, |record| builder.apply(record).map(|taken| moves.extend(taken)))?;
+            moves.iter().for_each(|(pages, contents)| pages.take_over(&contents.pages, contents.base_bytes));
+            Ok(layer.register())
+        })
     }
 
     /// Its container is gone for good.
-    pub fn discard(&self) {}
+    pub fn discard(&self) {
+        OPEN.borrow_mut().remove(&self.name);
+        // The list of layers was read when this one was opened, so this cannot fail.
+        let _ = hidden::get().map(|hidden| hidden.retain(|saved, _| saved != self.name.as_bytes()));
+    }
+
+    /// Whether it outlasts the machine.
+    pub fn is_kept(&self) -> bool {
+        !self.instance.is_empty() && hidden::get().is_some()
+    }
+
+    /// Runs `work`, whose changes are not worth a save, because each start makes them.
+    pub(super) fn generate<T>(&self, work: impl FnOnce() -> T) -> T {
+        let had_changed = self.owner.has_changed.get();
+        let result = work();
+        self.owner.has_changed.set(had_changed);
+        result
+    }
+
+    /// Takes back what an earlier start has written to the [`GENERATED`] files, unless they are the host's.
+    pub(super) fn reset_generated_files(&self, settings: &Settings) -> Answer<()> {
+        let Some(etc) =
+            self.root.lookup(b"etc").ok().filter(|etc| etc.attributes().mode & fs::TYPE == fs::mode::DIRECTORY)
+        else {
+            return Ok(());
+        };
+        let is_mounted =
+            |name: &str| settings.all("writable").any(|path| path.strip_prefix(b"/etc/") == Some(name.as_bytes()));
+        GENERATED.iter().filter(|name| !is_mounted(name)).try_for_each(|name| difference::revert(&etc, name.as_bytes()))
+    }
 }
 
 impl Drop for Layer {

@@ -5,6 +5,7 @@
 //! | `name=` | in a machine with several: its name, and that of its directory in the root image |
 //! | `user=`, `env=`, `workdir=` | those of its programs |
 //! | `volume=`, `share=SLOT:ACCESS:PART:DIR` | the machine's volumes; a directory in one of them that one of several containers has |
+//! | `layers=SLOT` | the machine's hidden volume |
 //! | `readonly=`, `writable=` | files and directories that came from the host |
 //! | `keep=SLOT:ACCESS:SOURCE:PATH` | such a file, at `SOURCE` in the image, whose changes a volume keeps |
 //! | `access=USER:GROUP:MODE:PATH` | other attributes for those. A number may be missing |
@@ -22,7 +23,8 @@
 //! | `stop=` | the number of its stop signal |
 
 pub mod kept_file;
-mod layer;
+pub mod layer;
+mod layer_format;
 pub mod settings;
 mod tree;
 
@@ -57,6 +59,8 @@ pub struct Container {
     pub root: Rc<Dentry>,
     /// That of its processes.
     pub namespace: Rc<Namespace>,
+    /// The file system of its root.
+    pub layer: Rc<Layer>,
     /// Whether it is that of the machine's first process.
     is_machine: bool,
 }
@@ -111,15 +115,25 @@ impl Container {
     /// `devices`: the number of its `/dev`.
     fn with_devices(definition: &Definition, layer: Rc<Layer>, devices: u64) -> Answer<Rc<Self>> {
         let settings = definition.settings.clone();
-        let root = tree::new(layer.root.clone(), devices, settings.number("shm"))?;
+        let root = layer.generate(|| {
+            layer.reset_generated_files(&settings)?;
+            tree::new(layer.root.clone(), devices, settings.number("shm"))
+        })?;
         let name = user::text(&definition.name().unwrap_or_default());
-        let namespace = Namespace::new(name, Some(Tree { root: root.clone(), _owner: layer }));
+        let namespace = Namespace::new(name, Some(Tree { root: root.clone(), _owner: layer.clone() }));
         namespace.opens_all_ports.set(settings.first("all_ports").is_some());
-        Ok(Rc::new(Container { settings, root, namespace, is_machine: devices == system::DEVICES }))
+        Ok(Rc::new(Container { settings, root, namespace, layer, is_machine: devices == system::DEVICES }))
     }
 
     /// Must be called from its first process while that is root. It waits for the disk and the network.
     pub fn set_up(&self) -> Answer<()> {
+        if let Some(slot) = self.settings.number("layers").filter(|_| self.is_machine) {
+            layer::init(&self.root, slot)?;
+        }
+        self.layer.generate(|| self.mount_and_name())
+    }
+
+    fn mount_and_name(&self) -> Answer<()> {
         let (settings, root, mut numbers) = (&self.settings, &self.root, system::TMPFS);
         let numbers = core::iter::from_fn(|| if self.is_machine { numbers.next() } else { Some(system::unique()) });
         let mut mounts = Mounts::new(root, settings, numbers)?;
@@ -128,7 +142,8 @@ impl Container {
             false => mounts.share_volumes(settings)?,
         }
         mounts.mount_before(None)?;
-        mounts.mount_kept_files()?;
+        mounts.mount_kept_files(self.layer.saved_ns.get())?;
+        self.layer.saved_ns.take();
         // It gets the host name of the distribution, because `/etc/hosts` has it.
         if let Some([name, ..]) = accounts::table(root, b"/etc/hostname")?.first().map(Vec::as_slice) {
             names::HOST.set(name.trim_ascii());

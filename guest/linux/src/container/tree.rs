@@ -233,8 +233,9 @@ impl<'a> Mounts<'a> {
         Ok(())
     }
 
-    /// Mounts the files that volumes keep. They come last, because they may be inside any other mount.
-    pub fn mount_kept_files(&mut self) -> Answer<()> {
+    /// Mounts the files that volumes keep. They come last, because they may be inside any other mount. `saved_ns`: when
+    /// the layer was saved, if it was just loaded.
+    pub fn mount_kept_files(&mut self, saved_ns: Option<u64>) -> Answer<()> {
         for (setting, given) in core::mem::take(&mut self.kept) {
             let [slot, access, _, path] = fields(&setting);
             let mut mount = || {
@@ -248,6 +249,7 @@ impl<'a> Mounts<'a> {
                     self.read_only.push(mounted);
                     return Ok(());
                 }
+                saved_ns.map_or(Ok(()), |ns| kept_file::drop_stale_journals(&mounted, self.root, path, ns))?;
                 kept_file::hand_over_journals(&volume, self.root, path)
             };
             mount()

@@ -68,6 +68,8 @@ impl Text {
             Some(bytes) if let Some(record) = stored(bytes) => return Ok(Ok(Some(Self::load(file, &record)?))),
             Some(bytes) => Cow::Borrowed(bytes),
             None => {
+                // Rewriting takes a few times the size of the file.
+                crate::fs::hidden::make_room(size.saturating_mul(4));
                 let mut bytes = Vec::new();
                 bytes.try_grow_exact(size as usize).map_err(|_| ENOMEM)?;
                 bytes.resize(size as usize, 0);

@@ -75,8 +75,15 @@ pub struct Disk {
     lacked_space: Cell<bool>,
 }
 
-/// Finds the machine's disk, if it has one. Called once.
+/// Finds the machine's disk, if it has one.
 pub fn find() -> Option<Disk> {
+    let known = REQUESTS.borrow_mut().clone();
+    let requests = known.or_else(start)?;
+    let sectors = requests.disk.borrow().shape().sectors;
+    Some(Disk::new(requests, 0, sectors))
+}
+
+fn start() -> Option<Rc<Requests>> {
     let disk = RefCell::new(lockstep_disk::Disk::find()?);
     let (submitted, done, behind, discards, failed_discards, discarded_bytes, flushes, completed, unseen, streak) =
         Default::default();
@@ -94,8 +101,7 @@ pub fn find() -> Option<Disk> {
         streak,
     });
     *REQUESTS.borrow_mut() = Some(requests.clone());
-    let sectors = requests.disk.borrow().shape().sectors;
-    Some(Disk::new(requests, 0, sectors))
+    Some(requests)
 }
 
 /// Whether writes complete before they are stable, so that outputs wait for a flush instead of its thread.

@@ -5,6 +5,7 @@
 use alloc::collections::{BTreeMap, btree_map};
 use alloc::rc::Rc;
 use core::iter::Map;
+use core::ops::Bound;
 
 /// Positions count down from here.
 const END: u64 = 1 << 62;
@@ -56,6 +57,12 @@ impl<T> Entries<T> {
     /// All entries, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = (&Name, &T)> {
         self.into_iter()
+    }
+
+    /// The entry with the next name, or else with the first.
+    pub fn after(&self, name: Option<&[u8]>) -> Option<(&Name, &T)> {
+        let bounds = (name.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        self.by_name.range::<[u8], _>(bounds).next().map(|(name, (_, value))| (name, value))
     }
 
     pub fn into_values(self) -> impl Iterator<Item = T> {

@@ -1,6 +1,8 @@
 //! File systems in memory, optionally on top of the root image. A directory is read from the image at its first access.
 //! A file uses the image's pages until they are written.
 
+pub mod difference;
+
 use alloc::collections::BTreeMap;
 use alloc::rc::{Rc, Weak};
 use alloc::vec::Vec;
@@ -11,11 +13,16 @@ use core::ops::Range;
 use linux_raw_sys::general::{F_SEAL_FUTURE_WRITE, F_SEAL_GROW, F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_WRITE, TMPFS_MAGIC};
 
 use super::image::Image;
-use super::{Attributes, Change, Condition, Entry, Extended, New, Node, Positioned, RenameMode, Space, TYPE, mode};
+use super::{
+    Attributes, Change, Condition, Entry, Extended, New, Node, Positioned, RenameMode, Space, TYPE, hidden, mode,
+};
 use crate::clock;
-use crate::errno::{Answer, EBUSY, EEXIST, ENODATA, ENOENT, ENOMEM, ENOSPC, ENOTDIR, ENOTEMPTY, EPERM, EXDEV};
+use crate::errno::{
+    ABSENT, Answer, EBUSY, EEXIST, ENODATA, ENOENT, ENOMEM, ENOSPC, ENOTDIR, ENOTEMPTY, EPERM, EXDEV, Errno,
+};
 use crate::memory::frames::{self, PAGE};
-use crate::memory::pages::{Pages, Quota};
+use crate::memory::pages::spill::Owner;
+use crate::memory::pages::{Pages, Quota, Source};
 
 /// The most bytes of names and values in the extended attributes of one file.
 const MOST_EXTENDED: usize = 256 << 10;
@@ -29,6 +36,19 @@ struct System {
     /// Files of the image that have several names, by inode number in the image. Their changes must last even while
     /// all remaining names are in directories that were not read yet.
     linked: RefCell<BTreeMap<u64, Rc<MemoryNode>>>,
+    /// Only a container's layer has one. Its pages spill.
+    owner: Option<Rc<Owner>>,
+    /// Where the image has the directories that were met, by inode number.
+    directories: RefCell<BTreeMap<u64, Origin>>,
+}
+
+/// Where the image has a file.
+#[derive(Clone, Copy)]
+struct Origin {
+    number: u64,
+    /// The inode number of its directory.
+    directory: u64,
+    name: &'static [u8],
 }
 
 type Entries = super::entries::Entries<Rc<MemoryNode>>;
@@ -49,21 +69,26 @@ pub struct MemoryNode {
     extended: RefCell<Extended>,
     seals: Cell<u32>,
     read_only: Cell<bool>,
+    /// `None`: it is not from the image.
+    origin: Option<Origin>,
+    /// Whether its attributes or names have changed since it was loaded or made.
+    has_changed: Cell<bool>,
     content: Content,
 }
 
 /// Creates a file system from an image, or an empty one. Returns its root directory.
 pub fn new(number: u64, image: Option<Image>, permissions: u32) -> Rc<dyn Node> {
-    let system = System::new(number, image.clone(), None);
-    match &image {
-        Some(image) => system.load(image, image.root()),
-        None => system.make_root(permissions),
-    }
+    System::new(number, image, None, None).root(permissions)
+}
+
+/// The same for a container's layer, whose pages spill.
+pub fn layer(number: u64, image: Option<Image>, owner: Rc<Owner>) -> Rc<dyn Node> {
+    System::new(number, image, None, Some(owner)).root(0o755)
 }
 
 /// Creates an empty one whose files may have so many bytes.
 pub fn limited(number: u64, permissions: u32, bytes: u64) -> Rc<dyn Node> {
-    System::new(number, None, Some(Rc::new(Quota::new(bytes.div_ceil(PAGE))))).make_root(permissions)
+    System::new(number, None, Some(Rc::new(Quota::new(bytes.div_ceil(PAGE)))), None).root(permissions)
 }
 
 /// Frees all below a directory. A loop does it, because programs can nest them deeper than a kernel stack allows.
@@ -75,6 +100,11 @@ pub fn empty(node: &Rc<dyn Node>) {
             ahead.extend(entries.replace(Some(Entries::new())).into_iter().flat_map(Entries::into_values));
         }
     }
+}
+
+/// About the memory that the files of a node's file system take, without their pages.
+pub fn bytes_of_names(node: &Rc<dyn Node>) -> u64 {
+    own(node).map_or(0, |node| Rc::strong_count(&node.system) as u64 * hidden::BYTES_PER_FILE)
 }
 
 /// The names in a directory. One that was never read has none here, since nothing below it has changed.
@@ -108,23 +138,39 @@ pub fn make_read_only(node: &Rc<dyn Node>) -> Answer<()> {
 }
 
 impl System {
-    fn new(number: u64, image: Option<Image>, quota: Option<Rc<Quota>>) -> Rc<Self> {
-        Rc::new(System { number, next_node: Cell::new(1 << 32), image, quota, linked: RefCell::default() })
+    fn new(number: u64, image: Option<Image>, quota: Option<Rc<Quota>>, owner: Option<Rc<Owner>>) -> Rc<Self> {
+        let (linked, directories) = Default::default();
+        Rc::new(System { number, next_node: Cell::new(1 << 32), image, quota, linked, owner, directories })
     }
 
-    fn make_root(self: &Rc<Self>, permissions: u32) -> Rc<MemoryNode> {
-        self.make(New { mode: mode::DIRECTORY | permissions, user: 0, group: 0, device: 0, target: Vec::new() })
+    /// `permissions`: those that it has without an image.
+    fn root(self: &Rc<Self>, permissions: u32) -> Rc<MemoryNode> {
+        match &self.image {
+            Some(image) => self.load(image, Origin { number: image.root(), directory: image.root(), name: b"" }),
+            None => {
+                self.make(New { mode: mode::DIRECTORY | permissions, user: 0, group: 0, device: 0, target: Vec::new() })
+            }
+        }
     }
 
-    /// The node for this inode number of the image.
-    fn load(self: &Rc<Self>, image: &Image, number: u64) -> Rc<MemoryNode> {
+    fn pages(&self, source: Source) -> Rc<Pages> {
+        match (&self.owner, source) {
+            (Some(owner), source) => Pages::of_layer(source, owner),
+            (None, Source::Zero) => Rc::new(Pages::within(self.quota.clone())),
+            (None, source) => Rc::new(Pages::new(source)),
+        }
+    }
+
+    /// The node for a file of the image.
+    fn load(self: &Rc<Self>, image: &Image, origin: Origin) -> Rc<MemoryNode> {
+        let number = origin.number;
         if let Some(known) = self.linked.borrow().get(&number) {
             return known.clone();
         }
         let inode = image.inode(number);
         let content = match inode.mode & TYPE {
             mode::DIRECTORY => Content::Directory(RefCell::new(None), number),
-            mode::REGULAR => Content::File(Rc::new(Pages::new(image.source(&inode)))),
+            mode::REGULAR => Content::File(self.pages(image.source(&inode))),
             mode::LINK => Content::Link(image.data(&inode).to_vec()),
             _ => Content::Special,
         };
@@ -140,7 +186,10 @@ impl System {
             blocks: inode.size.div_ceil(PAGE) * 8,
             times_ns: [inode.modified_ns; 3],
         };
-        let node = self.node(attributes, content);
+        let node = self.node(attributes, Some(origin), content);
+        if self.owner.is_some() && node.is_directory() && !origin.name.is_empty() {
+            self.directories.borrow_mut().insert(number, origin);
+        }
         node.extended.replace(image.extended(number));
         if inode.links > 1 && inode.mode & TYPE != mode::DIRECTORY {
             self.linked.borrow_mut().insert(number, node.clone());
@@ -149,14 +198,14 @@ impl System {
     }
 
     /// The entries of this directory of the image.
-    fn load_directory(self: &Rc<Self>, number: u64) -> Answer<Entries> {
+    fn load_directory(self: &Rc<Self>, directory: u64) -> Answer<Entries> {
         let image = self.image.as_ref().expect("a directory that is not made here is the image's");
         let mut entries = Entries::new();
-        for (name, number) in image.entries(&image.inode(number)).rev() {
+        for (name, number) in image.entries(&image.inode(directory)).rev() {
             if !frames::admits(0) {
                 return Err(ENOMEM);
             }
-            entries.insert(name, self.load(image, number));
+            entries.insert(name, self.load(image, Origin { number, directory, name }));
         }
         Ok(entries)
     }
@@ -167,7 +216,7 @@ impl System {
         let (size, content) = match new.mode & TYPE {
             mode::DIRECTORY => (0, Content::Directory(RefCell::new(Some(Entries::new())), 0)),
             mode::LINK => (new.target.len(), Content::Link(new.target)),
-            mode::REGULAR => (0, Content::File(Rc::new(Pages::within(self.quota.clone())))),
+            mode::REGULAR => (0, Content::File(self.pages(Source::Zero))),
             _ => (0, Content::Special),
         };
         let attributes = Attributes {
@@ -182,10 +231,10 @@ impl System {
             blocks: 0,
             times_ns: [clock::wall_ns(); 3],
         };
-        self.node(attributes, content)
+        self.node(attributes, None, content)
     }
 
-    fn node(self: &Rc<Self>, attributes: Attributes, content: Content) -> Rc<MemoryNode> {
+    fn node(self: &Rc<Self>, attributes: Attributes, origin: Option<Origin>, content: Content) -> Rc<MemoryNode> {
         Rc::new_cyclic(|this| MemoryNode {
             this: this.clone(),
             system: self.clone(),
@@ -193,6 +242,8 @@ impl System {
             extended: RefCell::default(),
             seals: Cell::new(F_SEAL_SEAL),
             read_only: Cell::new(false),
+            origin,
+            has_changed: Cell::new(false),
             content,
         })
     }
@@ -213,6 +264,8 @@ impl MemoryNode {
         with(&mut attributes);
         attributes.times_ns[2] = clock::wall_ns();
         self.attributes.set(attributes);
+        self.has_changed.set(true);
+        self.system.owner.iter().for_each(|owner| owner.has_changed.set(true));
     }
 
     /// Updates the modification time after a change of the names.
@@ -242,6 +295,15 @@ impl MemoryNode {
         })
     }
 
+    /// The same, with nothing to do if the name has that file already.
+    fn put(&self, name: &[u8], node: Option<Rc<MemoryNode>>) -> Answer<()> {
+        if self.get(name)?.as_ref().map(Rc::as_ptr) == node.as_ref().map(Rc::as_ptr) {
+            Ok(())
+        } else {
+            self.set(name, node)
+        }
+    }
+
     /// Called before it loses a name. Fails for a directory that is not empty.
     fn drop_link(&self) -> Answer<()> {
         if self.is_directory() && self.with_entries(|entries| !entries.is_empty())? {
@@ -264,6 +326,11 @@ fn permit_growth() -> Answer<()> {
     if frames::has_room_for_files() { Ok(()) } else { Err(ENOSPC) }
 }
 
+/// Whether a change has failed only because a page has spilled.
+fn is_absent(error: Errno) -> Answer<bool> {
+    if error == ABSENT { Ok(true) } else { Err(error) }
+}
+
 /// Converts a node to the type of this module, and fails for other file systems.
 fn own(node: &Rc<dyn Node>) -> Answer<&MemoryNode> {
     node.as_any().downcast_ref().ok_or(EXDEV)
@@ -277,7 +344,7 @@ impl Node for MemoryNode {
     fn attributes(&self) -> Attributes {
         let mut attributes = self.attributes.get();
         if let Content::File(pages) = &self.content {
-            attributes.blocks = attributes.blocks.max(pages.bytes() / 512);
+            attributes.blocks = attributes.blocks.max(pages.allocated_bytes() / 512);
         }
         attributes
     }
@@ -292,7 +359,9 @@ impl Node for MemoryNode {
             && let Content::File(pages) = &self.content
             && size <= old
         {
-            pages.truncate(size)?;
+            while pages.truncate(size).map(|()| false).or_else(is_absent)? {
+                pages.prepare(size, 0, true)?;
+            }
         }
         self.update(|attributes| {
             attributes.mode = attributes.mode & TYPE | change.permissions.unwrap_or(attributes.mode) & !TYPE;
@@ -310,6 +379,13 @@ impl Node for MemoryNode {
     }
 
     fn create(&self, name: &[u8], new: New) -> Answer<Rc<dyn Node>> {
+        if self.system.owner.is_some() {
+            hidden::make_room(0);
+            // It may have been removed while pages spilled.
+            if self.attributes.get().links == 0 {
+                return Err(ENOENT);
+            }
+        }
         permit_growth()?;
         if self.get(name)?.is_some() {
             return Err(EEXIST);
@@ -377,14 +453,25 @@ impl Node for MemoryNode {
         if self.seals.get() & F_SEAL_GROW != 0 && bytes.end > self.attributes.get().size {
             return Err(EPERM);
         }
-        self.pages().ok_or(EPERM)?.allocate(bytes.start / PAGE..bytes.end.div_ceil(PAGE))
+        let (pages, range) = (self.pages().ok_or(EPERM)?, bytes.start / PAGE..bytes.end.div_ceil(PAGE));
+        let count = range.end - range.start;
+        let fits_on_disk = || self.space().ok().flatten().is_some_and(|space| space.blocks[2] >= count);
+        match pages.allocate(range) {
+            // Pages of zeros would only spill, and the storage reserves nothing.
+            Err(ENOSPC) if pages.can_spill() && fits_on_disk() => Ok(()),
+            allocated => allocated,
+        }
     }
 
     fn punch_hole(&self, bytes: Range<u64>) -> Answer<()> {
         if self.seals.get() & (F_SEAL_WRITE | F_SEAL_FUTURE_WRITE) != 0 {
             return Err(EPERM);
         }
-        self.pages().ok_or(EPERM)?.punch_hole(bytes)
+        let pages = self.pages().ok_or(EPERM)?;
+        while pages.punch_hole(bytes.clone()).map(|()| false).or_else(is_absent)? {
+            pages.prepare(bytes.start, (bytes.end - bytes.start) as usize, true)?;
+        }
+        Ok(())
     }
 
     fn is_read_only(&self) -> bool {
@@ -392,6 +479,9 @@ impl Node for MemoryNode {
     }
 
     fn space(&self) -> Answer<Option<Space>> {
+        if self.system.owner.is_some() {
+            return Ok(hidden::get().and_then(|hidden| hidden.space()));
+        }
         let (free, total) = frames::usage();
         Ok(self.system.quota.as_ref().map(|quota| Space {
             magic: TMPFS_MAGIC.into(),

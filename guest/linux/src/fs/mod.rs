@@ -7,6 +7,7 @@ pub mod disk;
 mod entries;
 pub mod files;
 pub mod group_commit;
+pub mod hidden;
 pub mod image;
 mod inode_cache;
 pub mod locks;

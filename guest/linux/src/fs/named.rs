@@ -105,8 +105,7 @@ fn copy_data(system: &mut System, node: &dyn Node, inode: u32) -> Answer<()> {
     let (Some(pages), size) = (node.pages(), node.attributes().size) else { return Ok(()) };
     for offset in (0..size).step_by(COPY_BYTES as usize) {
         let mut bytes = vec![0; (size - offset).min(COPY_BYTES) as usize];
-        pages.prepare(offset, bytes.len(), false)?;
-        pages.read(offset, &mut bytes)?;
+        pages.fetch(offset, &mut bytes)?;
         system.write(inode, offset, &bytes).map_err(errno)?;
     }
     Ok(())

@@ -243,10 +243,12 @@ pub fn admits(bytes: u64) -> bool {
     !injection::fails() && satisfies(|pool| pool.free() + lent(pool) >= pool.reserve() + bytes.div_ceil(PAGE))
 }
 
-/// Whether files in RAM may grow. They stop early enough that a program which removes them can still start.
+/// Files in RAM leave so many bytes free, so that a program which removes them can still start.
+pub const FILES_MARGIN: u64 = 16 << 20;
+
+/// Whether files in RAM may grow.
 pub fn has_room_for_files() -> bool {
-    const MARGIN: u64 = 16 << 20;
-    has_room(MARGIN)
+    has_room(FILES_MARGIN)
 }
 
 /// Takes `count` consecutive frames for the heap, also from the reserve. Returns their virtual address. The first one

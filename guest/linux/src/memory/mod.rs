@@ -174,7 +174,8 @@ fn unmap_everywhere(copies: bool, which: impl Fn(&Area, &Pages) -> Option<Range<
 /// Unmaps all pages that can be read from a disk again, so that the page cache can free them. No system call may be
 /// using a program's memory.
 pub fn unmap_stored_pages() {
-    unmap_everywhere(false, |area, pages| (pages.is_stored() && !area.traits.locked).then_some(0..u64::MAX));
+    let has_disk = |pages: &Pages| pages.is_stored() || pages.has_frames_to_spill() && pages.can_spill();
+    unmap_everywhere(false, |area, pages| (has_disk(pages) && !area.traits.locked).then_some(0..u64::MAX));
 }
 
 /// The end of a range whose length is rounded up to pages.

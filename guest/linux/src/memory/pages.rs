@@ -4,6 +4,9 @@
 //! Only [`Pages::prepare`], [`Pages::load`] and [`Pages::sync`] wait for a disk. The others fail with [`ABSENT`] if
 //! they need a page that is only on the disk. The caller then drops its borrows, calls `prepare`, and tries again.
 
+mod extents;
+pub mod spill;
+
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::rc::{Rc, Weak};
 use alloc::vec::Vec;
@@ -14,6 +17,7 @@ use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use lockstep_heap::for_cache;
 
+use self::spill::Spill;
 use crate::errno::{ABSENT, Answer, ENOMEM, ENOSPC, ENXIO};
 use crate::memory::disk_use::{self, DiskUse};
 use crate::memory::frames::{self, Frame, PAGE};
@@ -144,6 +148,7 @@ pub struct Pages {
     is_write_protected: Cell<bool>,
     pub(super) code: SharedCode,
     quota: Option<Rc<Quota>>,
+    spill: Option<Spill>,
 }
 
 impl core::fmt::Debug for Pages {
@@ -175,6 +180,7 @@ impl Pages {
             changes: Cell::new(0),
             code: SharedCode::default(),
             quota: None,
+            spill: None,
         }
     }
 
@@ -188,7 +194,7 @@ impl Pages {
     /// The first `size` bytes of the file as one slice, if all of them are still in the root image.
     pub fn as_slice(&self, size: u64) -> Option<&'static [u8]> {
         match self.source {
-            Source::Image(start, ..) if self.cached.borrow().is_empty() && size <= self.from_source.get() => {
+            Source::Image(start, ..) if self.allocated_bytes() == 0 && size <= self.from_source.get() => {
                 // SAFETY: the image's memory is never written, and lasts as long as `self`.
                 Some(unsafe { core::slice::from_raw_parts(start.data(), size as usize) })
             }
@@ -230,6 +236,7 @@ impl Pages {
         self.is_write_protected.set(false);
         self.changes.set(self.changes.get() + 1);
         self.derived.take();
+        self.note_change();
     }
 
     /// Whether it is a file on a disk.
@@ -240,6 +247,9 @@ impl Pages {
     fn cache(&self, index: u64, frame: Frame) {
         CACHED[usize::from(!self.is_stored())].fetch_add(1, Relaxed);
         self.quota.iter().for_each(|quota| quota.used.update(|used| used + 1));
+        self.spill.iter().for_each(Spill::gains_frame);
+        // A mapping may write the page without a fault.
+        self.note_change();
         let insert = || _ = self.cached.borrow_mut().insert(index, frame);
         if self.is_stored() { for_cache(insert) } else { insert() }
     }
@@ -248,6 +258,7 @@ impl Pages {
     fn uncache(&self, frame: Frame) {
         CACHED[usize::from(!self.is_stored())].fetch_sub(1, Relaxed);
         self.quota.iter().for_each(|quota| quota.used.update(|used| used - 1));
+        self.spill.iter().for_each(Spill::loses_frame);
         frame.release();
     }
 
@@ -271,6 +282,7 @@ impl Pages {
         }
         let in_source = index * PAGE < self.from_source.get();
         match &self.source {
+            _ if self.block(index).is_some() => Err(ABSENT),
             Source::Image(start, ..) if in_source => Ok(Some(Frame(start.0 + index * PAGE))),
             Source::Pages(_, Some((range, first))) if range.contains(&index) => {
                 Ok(Some(Frame(first.0 + (index - range.start) * PAGE)))
@@ -287,6 +299,7 @@ impl Pages {
             (self.cached.try_borrow().ok()?.get(&index).copied(), index * PAGE < self.from_source.get());
         match &self.source {
             _ if cached.is_some() => Some(cached),
+            _ if self.may_have_block(index) => None,
             Source::Image(start, ..) if in_source => Some(Some(Frame(start.0 + index * PAGE))),
             Source::Pages(_, Some((range, first))) if range.contains(&index) => {
                 Some(Some(Frame(first.0 + (index - range.start) * PAGE)))
@@ -340,6 +353,7 @@ impl Pages {
             None => Frame::zeroed(),
         };
         let new = new.ok_or(ENOMEM)?.share();
+        self.forget_blocks(index..index + 1);
         self.cache(index, new);
         Ok(new)
     }
@@ -347,7 +361,7 @@ impl Pages {
     /// Whether programs may write page `index` through a shared mapping without a fault.
     pub fn may_be_written(&self, index: u64) -> bool {
         match &self.source {
-            _ if self.is_write_protected.get() => false,
+            _ if self.is_write_protected.get() || self.block(index).is_some() => false,
             Source::Stored(stored, _) => stored.mapped.borrow().contains_key(&index),
             _ => !self.code.contains(index),
         }
@@ -356,6 +370,7 @@ impl Pages {
     /// Lets programs write page `index`, which has this frame, through shared mappings.
     pub fn allow_writes(&self, index: u64, frame: Frame) -> Answer<()> {
         self.change();
+        self.forget_blocks(index..index + 1);
         if let Source::Stored(stored, _) = &self.source
             && !self.may_be_written(index)
         {
@@ -397,17 +412,19 @@ impl Pages {
                 return Err(ABSENT);
             }
         }
+        self.claim_edges(offset..offset + from.len() as u64)?;
         let mut left = from;
         while !left.is_empty() {
             let within = offset % PAGE;
             let (part, rest) = left.split_at(left.len().min((PAGE - within) as usize));
-            let fits = self.is_stored() || self.is_cached(offset / PAGE) || frames::has_room_for_files();
+            let fits = self.is_stored() || self.is_cached(offset / PAGE) || self.may_grow();
             let frame = match if fits { self.own_page(offset / PAGE, part.len() as u64 == PAGE) } else { Err(ENOSPC) } {
                 Ok(frame) => frame,
                 Err(_) if left.len() < from.len() => break,
                 Err(ABSENT) => return Err(ABSENT),
                 Err(_) => return Err(ENOSPC),
             };
+            self.forget_blocks(offset / PAGE..offset / PAGE + 1);
             // SAFETY: as in `read`.
             unsafe { frame.data().add(within as usize).copy_from(part.as_ptr(), part.len()) };
             frame.release();
@@ -420,8 +437,14 @@ impl Pages {
         Ok(from.len() - left.len())
     }
 
+    /// Whether a file in RAM may take another frame.
+    fn may_grow(&self) -> bool {
+        spill::dirty() < 2 * spill::MIN_DIRTY && self.can_spill() || frames::has_room_for_files()
+    }
+
     /// Drops everything after `size` bytes, so that it is zero when the file grows again.
     pub fn truncate(&self, size: u64) -> Answer<()> {
+        self.claim_edges(size..size)?;
         self.change();
         let within = size % PAGE;
         // If the last page is only on the disk, the file system truncates it there.
@@ -456,11 +479,12 @@ impl Pages {
     /// Makes these bytes zero, and frees the pages that need no frame for that. Of a file on a disk, this changes only
     /// the cache.
     pub fn punch_hole(&self, bytes: Range<u64>) -> Answer<()> {
+        self.claim_edges(bytes.clone())?;
         self.change();
         let (touched, source_end) =
             (bytes.start / PAGE..bytes.end.div_ceil(PAGE), self.from_source.get().div_ceil(PAGE));
         match &self.source {
-            Source::Image(..) => self.allocate(touched.start..touched.end.min(source_end))?,
+            Source::Image(..) => self.cover_source(touched.start..touched.end.min(source_end))?,
             Source::Stored(stored, _) => {
                 stored.reserved.set((0, 0));
                 stored.mapped.borrow().range(touched.clone()).for_each(|(index, _)| stored.mark(*index));
@@ -482,14 +506,25 @@ impl Pages {
         Ok(())
     }
 
-    /// Gives each of these pages of a file in RAM a frame.
-    pub fn allocate(&self, mut range: Range<u64>) -> Answer<()> {
+    /// Gives each of these pages a dirty frame, for a caller that makes them zero unless they are edges.
+    fn cover_source(&self, range: Range<u64>) -> Answer<()> {
+        self.allocate(range.clone())?;
+        for index in range {
+            let frame = self.own_page(index, true)?;
+            self.forget_blocks(index..index + 1);
+            frame.release();
+        }
+        Ok(())
+    }
+
+    /// Gives each of these pages of a file in RAM a frame, unless it has a block.
+    pub fn allocate(&self, range: Range<u64>) -> Answer<()> {
         // What cannot succeed must not use up all memory first.
-        let missing = range.end.saturating_sub(range.start).saturating_sub(self.cached.borrow().len() as u64);
+        let missing = range.end.saturating_sub(range.start).saturating_sub(self.allocated_bytes() / PAGE);
         if !frames::has_room(missing * PAGE) || self.quota.as_ref().is_some_and(|quota| missing > quota.left()) {
             return Err(ENOSPC);
         }
-        range.try_for_each(|index| {
+        range.filter(|index| self.block(*index).is_none()).try_for_each(|index| {
             let fits = self.is_cached(index) || frames::has_room_for_files();
             fits.then(|| self.own(index).ok()).flatten().map(Frame::release).ok_or(ENOSPC)
         })
@@ -498,17 +533,24 @@ impl Pages {
     /// The first page from `index` on that has data, or that has none. All that is on a disk counts as data.
     pub fn next(&self, index: u64, has_data: bool) -> u64 {
         let (cached, source_end) = (self.cached.borrow(), self.from_source.get().div_ceil(PAGE));
-        let from = index.max(source_end);
-        match has_data {
-            true if index < source_end => index,
-            true => cached.range(from..).next().map_or(u64::MAX, |(index, _)| *index),
-            false => from + cached.range(from..).zip(from..).take_while(|((a, _), b)| *a == b).count() as u64,
+        let mut from = index.max(source_end);
+        if has_data {
+            let next = [cached.range(from..).next().map(|it| *it.0), self.extent_from(from).map(|it| it.pages.start)];
+            return if index < source_end { index } else { next.into_iter().flatten().min().unwrap_or(u64::MAX) };
+        }
+        loop {
+            from += cached.range(from..).zip(from..).take_while(|((a, _), b)| *a == b).count() as u64;
+            match self.extent_from(from) {
+                Some(extent) if extent.pages.start == from => from = extent.pages.end,
+                _ => return from,
+            }
         }
     }
 
     /// Releases the pages of a range that `may_go`, and takes them from the programs that have mapped them. `copies`:
     /// they also lose their private copies.
     fn release(&self, range: Range<u64>, may_go: impl Fn(u64) -> bool, copies: bool) {
+        self.forget_blocks(range.clone());
         let mut is_mapped = false;
         for (_, frame) in self.cached.borrow_mut().extract_if(range.clone(), |index, _| may_go(*index)) {
             is_mapped |= frame.users() > 1;
@@ -523,22 +565,27 @@ impl Pages {
     pub fn bytes(&self) -> u64 {
         self.cached.borrow().len() as u64 * PAGE
     }
+
+    /// The same, with the pages that have spilled.
+    pub fn allocated_bytes(&self) -> u64 {
+        self.bytes() + self.absent_count() * PAGE
+    }
 }
 
 /// Methods for files on a disk.
 impl Pages {
     /// Prepares a read or write of these bytes that has failed with [`ABSENT`]. Waits for the disk.
     pub fn prepare(&self, offset: u64, bytes: usize, write: bool) -> Answer<()> {
-        let Source::Stored(stored, _) = &self.source else { return Ok(()) };
-        let store = stored.store()?;
         let end = offset.saturating_add(bytes as u64);
         let pages = offset / PAGE..end.div_ceil(PAGE);
         if !write {
-            return store.load(pages, Waiting::WithOthers);
+            return self.load(pages, Waiting::WithOthers);
         }
-        let (from, to) = stored.reserved.get();
-        if pages.start < from || pages.end > to {
-            store.reserve(pages.clone())?;
+        if let Source::Stored(stored, _) = &self.source
+            && let (from, to) = stored.reserved.get()
+            && (pages.start < from || pages.end > to)
+        {
+            stored.store()?.reserve(pages.clone())?;
             let joined = pages.start <= to && from <= pages.end;
             // Another thread may have truncated the file while this one waited.
             let (from, to) = stored.reserved.get();
@@ -550,7 +597,7 @@ impl Pages {
         }
         for (edge, page) in [(offset, pages.start), (end, pages.end.saturating_sub(1))] {
             if !edge.is_multiple_of(PAGE) {
-                store.load(page..page + 1, Waiting::WithOthers)?;
+                self.load(page..page + 1, Waiting::WithOthers)?;
             }
         }
         Ok(())
@@ -561,7 +608,7 @@ impl Pages {
         match &self.source {
             Source::Stored(stored, _) => stored.store()?.load(pages, waiting),
             Source::Pages(file, _) => file.upgrade().ok_or(ABSENT)?.load(pages, waiting),
-            Source::Zero | Source::Image(..) => Ok(()),
+            Source::Zero | Source::Image(..) => self.load_spilled(pages, waiting),
         }
     }
 
@@ -696,6 +743,7 @@ impl Drop for Pages {
         if let Source::Stored(stored, _) = &self.source {
             stored.forget_from(0);
         }
+        self.forget_blocks(0..u64::MAX);
         self.cached.take().into_values().for_each(|frame| self.uncache(frame));
     }
 }

@@ -20,6 +20,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::cell::{Cell, RefCell};
 
+use linux_raw_sys::general::SIGKILL;
 use lockstep_abi::exec::pod;
 use lockstep_runtime::single::Single;
 
@@ -27,7 +28,7 @@ use self::member::Member;
 use super::launch::Failure;
 use super::{machine, processes, unsaved, usage};
 use crate::container::settings::parse;
-use crate::container::{Container, Definition, Settings};
+use crate::container::{Container, Definition, Settings, layer};
 use crate::errno::{Answer, EINVAL};
 use crate::fs;
 use crate::fs::files::Open;
@@ -78,6 +79,7 @@ pub fn init(containers: Vec<Settings>, console: [Option<Rc<Open>>; 3]) {
 /// Runs the containers until all have ended after [`shut_down`], or a sole one stays down. Until then the machine keeps
 /// their states, even if none runs. Returns the machine's exit status.
 pub fn run() -> u8 {
+    layer::delete_others(&Vec::from_iter(members().iter().map(|member| member.name.clone())));
     members().into_iter().for_each(supervisor::spawn);
     let sole = members().into_iter().find(|member| member.is_sole());
     until(|| match &sole {
@@ -91,6 +93,15 @@ pub fn run() -> u8 {
 pub(super) fn shut_down() {
     pod().shuts_down.set(true);
     members().iter().for_each(|member| member.ask_to_end());
+}
+
+/// Ends the containers whose grace is over, so that their volumes and layers are of one moment.
+fn kill_and_save() -> Answer<()> {
+    shut_down();
+    for container in members().iter().filter_map(|member| member.container.borrow().clone()) {
+        container.namespace.processes().iter().for_each(|process| process.end(SIGKILL));
+    }
+    fs::volume::sync().and(layer::save_all())
 }
 
 /// The first process of a container has ended with this exit status. Its sockets are still open.
@@ -186,10 +197,12 @@ fn remove(member: &Rc<Member>, grace_ns: u64) {
 pub(super) fn obey(order: &[u8], name: Option<&[u8]>, arguments: &[&[u8]]) -> Result<String, Failure> {
     match (&*user::text(order), arguments.first().copied().and_then(parse::<u64>), arguments.get(1..)) {
         (pod::LIST, ..) => {}
-        (pod::SYNC, ..) => {
-            fs::volume::sync().map_err(|error| Failure::to_start(error, "cannot write the volumes".into()))?
+        (pod::SYNC, argument, _) => {
+            let synced =
+                if argument == Some(pod::LAST_SYNC) && exists() { kill_and_save() } else { fs::volume::sync() };
+            synced.map_err(|error| Failure::to_start(error, "cannot write the volumes".into()))?
         }
-        (pod::UNSAVED, ..) => return Ok(unsaved::list(&running(name)?.root)),
+        (pod::UNSAVED, ..) => return Ok(unsaved::list(&*running(name)?)),
         (pod::PROCESSES, ..) => return Ok(processes::list(&*running(name)?)),
         (pod::USAGE, ..) => return Ok(usage::measure(&*running(name)?)),
         (pod::VERSIONS, ..) => return Ok(members().iter().filter_map(|member| member.version_line()).collect()),

@@ -1,11 +1,11 @@
 //! Finds the files that a container has written outside of its volumes, and that are not merely temporary.
 
 use alloc::format;
-use alloc::rc::Rc;
 use alloc::string::String;
 use alloc::vec;
 
-use crate::fs::{Dentry, memory};
+use crate::container::Container;
+use crate::fs::memory;
 use crate::memory::user;
 
 /// A warning needs only examples.
@@ -20,8 +20,12 @@ const TEMPORARY_ENDINGS: [&str; 7] = [".pid", ".lock", ".log", ".tmp", ".cache",
 /// The kernel writes these at each start.
 const GENERATED: [&str; 4] = ["/.dockerenv", "/etc/hostname", "/etc/hosts", "/etc/resolv.conf"];
 
-/// Their paths, one on each line.
-pub(super) fn list(root: &Rc<Dentry>) -> String {
+/// Their paths, one on each line. There are none if its layer outlasts the machine.
+pub(super) fn list(container: &Container) -> String {
+    if container.layer.is_kept() {
+        return String::new();
+    }
+    let root = &container.root;
     let system = root.node.attributes().system;
     let (mut ahead, mut found) = (vec![(root.clone(), String::new(), 0)], vec![]);
     while let Some((directory, above, depth)) = ahead.pop() {

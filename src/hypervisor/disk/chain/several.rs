@@ -7,6 +7,7 @@ use lockstep_store::catalogue::Writer;
 use lockstep_store::machine_log::client::Progress;
 use tokio::sync::watch;
 
+use super::layers::Layers;
 use super::{Volume, lock};
 use crate::disk::fence::{Fencing, Right};
 use crate::disk::metadata::{ImageMetadata, MetadataError};
@@ -75,5 +76,38 @@ impl Fencing for Several {
 
     fn follow_log(&self, log: u64, progress: &watch::Receiver<Progress>) {
         self.all().for_each(|volume| volume.follow_log(log, progress));
+    }
+}
+
+/// Named volumes, and the hidden one behind them.
+pub(super) struct WithLayers {
+    pub named: Several,
+    pub layers: Arc<Layers>,
+}
+
+impl Fencing for WithLayers {
+    fn newest(&self) -> Result<Option<(u64, ImageMetadata)>, MetadataError> {
+        self.named.newest()
+    }
+
+    fn take(&self, metadata: &ImageMetadata, seen: u64) -> Result<Result<(u64, Arc<dyn Right>), u64>, MetadataError> {
+        let (number, right) = match self.named.take(metadata, seen)? {
+            Ok(taken) => taken,
+            Err(generation) => return Ok(Err(generation)),
+        };
+        Ok(self.layers.take(metadata, seen)?.map(|(_, own)| (number, Arc::new(vec![right, own]) as Arc<dyn Right>)))
+    }
+
+    fn begin_restore(&self) -> Option<Writer> {
+        self.named.begin_restore()
+    }
+
+    fn volumes(&self) -> Vec<u64> {
+        self.named.volumes()
+    }
+
+    fn follow_log(&self, log: u64, progress: &watch::Receiver<Progress>) {
+        self.named.follow_log(log, progress);
+        self.layers.follow_log(log, progress);
     }
 }

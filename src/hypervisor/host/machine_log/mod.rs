@@ -215,7 +215,7 @@ impl HostLog {
         let (recovery, cut) = (self.recovery.clone(), self.cut.clone());
         // Any other host has the entries of all outputs itself, and its takeover needs no floor.
         let needs_nodes = entries.is_none() || self.release_on == ReleaseOn::Quorum;
-        let volumes = self.disk.as_ref().map_or_else(Vec::new, |disk| disk.volumes());
+        let mut volumes = self.disk.as_ref().map_or_else(Vec::new, |disk| disk.volumes());
         self.start(move |catalogue, vm, steps| async move {
             let (catalogue, vm) = (&catalogue, &vm);
             let access = persist(move || async move {
@@ -227,6 +227,10 @@ impl HostLog {
             let access = access.await?;
             let recovered = if needs_nodes {
                 recovery.send_replace(Recovery::AskingVolumes);
+                // Another host may have created the hidden volume since this one opened the disk.
+                let newest = persist(|| catalogue.get()).await?.newest();
+                volumes
+                    .extend(newest.catalogue.volumes.get(&lockstep_store::layers::volume_of(vm)).map(|it| it.number));
                 let floor = floor::find(catalogue, access.log, &volumes, entries).await?;
                 recovery.send_replace(Recovery::Sealing);
                 access.recover_up_to(generation, floor).await

@@ -175,11 +175,11 @@ pub(in crate::cli) fn begin(
     }
     match (machine.boot().disk, disk) {
         (Some(config), Some(disk)) => disk.configure(&config)?,
-        (Some(_), None) => {
+        (Some(_), None) if machine.boot().needs_disk() => {
             anyhow::bail!("the guest in {} has a disk: name its image with --disk", in_file())
         }
         (None, Some(_)) => anyhow::bail!("the guest in {} has no disk (--disk)", in_file()),
-        (None, None) => {}
+        (_, None) => {}
     }
     Ok((machine.into(), From { state, snapshots: None }))
 }
@@ -199,6 +199,10 @@ pub(in crate::cli) fn with_console<L: Log + Send + 'static>(
     vm: &Vm,
     choice: &SoloArgs,
 ) -> anyhow::Result<Ran<L>> {
+    let disk = match (disk, machine.boot().disk) {
+        (None, Some(config)) => Some(DiskPort::for_copy(name, &config)?),
+        (disk, _) => disk,
+    };
     set_realtime_priority();
     let runtime = lockstep_hypervisor::process::runtime()?;
     let end = runtime.block_on(async {

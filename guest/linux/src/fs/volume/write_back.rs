@@ -29,8 +29,9 @@ pub fn sync() -> Answer<()> {
     volumes().iter().map(|volume| volume.sync()).fold(Ok(()), Answer::and)
 }
 
-/// Writes dirty pages back if they use too much memory.
+/// Writes dirty pages back if they use too much memory, also those of layers.
 pub fn limit_dirty() {
+    crate::fs::hidden::make_room(0);
     if pages::dirty() > frames::usage().1 / 8 {
         write_back();
     }
