@@ -25,8 +25,7 @@ use lockstep_tree::contents::Contents;
 
 use super::Stack;
 use super::data_choice::Decisions;
-use super::edits::forget_bases;
-use super::inventory::Inventory;
+use super::inventory::{Inventory, forget_bases};
 use super::notices::Notices;
 use super::origin::{Directory, Origin, copied_directories, is_blank};
 

@@ -9,25 +9,14 @@ use lockstep_cluster::local_system::interruptible::on_a_thread;
 use lockstep_cluster::local_system::invocation::COMPOSE;
 use lockstep_cluster::state::{Vm, consoles};
 use lockstep_compose::{Project, Service};
-use lockstep_operations::volumes::data_directory;
 use lockstep_plan::{DirectoryEdits, Edits};
 use lockstep_service::settings::files_of;
 use lockstep_tree::edits::{FirstCopy, Folder, Guest, OldKernel, Source, Verdict, some_of};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Stack;
-use super::inventory::Inventory;
+use super::inventory::{Inventory, bases_of};
 use super::origin::{self, Directory};
-
-/// Where this computer has the bases of a volume's files, for each folder of the project.
-fn bases_of(volume: &str) -> anyhow::Result<PathBuf> {
-    Ok(data_directory("compose")?.join("bases").join(volume))
-}
-
-/// Deletes them.
-pub(super) fn forget_bases(volume: &str) {
-    let _ = bases_of(volume).map(fs::remove_dir_all);
-}
 
 /// The file which says that a service may have other mounted files than its image.
 pub(super) fn mark_of(project: &Project, service: &str) -> anyhow::Result<PathBuf> {

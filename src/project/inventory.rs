@@ -1,7 +1,7 @@
 //! The cluster's volumes with their [identities](super::identity), and which of them may have a directory's data.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use lockstep_cluster::records::table::{Table, directories};
 use lockstep_compose::Project;
@@ -39,13 +39,23 @@ fn table(stack: &Stack<'_>) -> Table<u64, Identity> {
     directories(&stack.managed.writer.sessions)
 }
 
+/// Where this computer has the bases of a volume's files, for each folder of the project.
+pub(super) fn bases_of(volume: &str) -> anyhow::Result<PathBuf> {
+    Ok(volumes::data_directory("compose")?.join("bases").join(volume))
+}
+
+/// Deletes them.
+pub(super) fn forget_bases(volume: &str) {
+    let _ = bases_of(volume).map(std::fs::remove_dir_all);
+}
+
 /// Deletes those of these volumes that exist, unless a VM needs one.
 pub(crate) async fn delete_volumes(stack: &Stack<'_>, names: impl IntoIterator<Item = &String>) -> anyhow::Result<()> {
     for name in names {
         let known = Known::read(lockstep_arbiter::catalogue::over(stack.managed.writer.sessions.clone())).await?;
         if known.newest().catalogue.volumes.contains_key(name) {
             volumes::delete(stack.arbiter(), &known, name, false).await?;
-            crate::edits::forget_bases(name);
+            forget_bases(name);
             print(&format!("volume {name}: deleted\n"))?;
         }
     }

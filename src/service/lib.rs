@@ -8,6 +8,7 @@
 //! | [`settings`] | turns it into a VM's specification |
 //! | [`ports`] | which of its VM's ports are its own |
 //! | [`compatibility`] | says whether it can do its job in a VM |
+//! | [`watched`] | the files of the host that `watch` follows for it |
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
 #![allow(clippy::disallowed_methods, reason = "this crate connects lockstep with the host")]
 

@@ -328,7 +328,7 @@ impl Inbound {
             let Directory { volume, shown, .. } = directory;
             inventory.claim(volume, directory.path).await?;
             inventory.change(volume, |identity| identity.copied = [(Default::default(), copied_ns)].into()).await?;
-            crate::edits::forget_bases(volume);
+            crate::inventory::forget_bases(volume);
             stack.settle_edits(directory, Vec::new()).await;
             note!("{shown} is no longer written: the volume `{volume}` has its data, so back that up instead");
         }

@@ -202,9 +202,11 @@ impl<'a> Targets<'a> {
         let choices = inbound.map_or(&options.data_from, |inbound| &inbound.choices);
         let directories = Box::pin(Provision::survey(stack, (&services, &arriving), choices, &mut notices)).await?;
         let edits = match purpose {
-            // This may be the very VM that boots to take the edits.
-            Purpose::OneOff(..) => Default::default(),
-            Purpose::Up | Purpose::Run { .. } => Box::pin(directories.edits(stack, &services)).await?,
+            // Only the container of a `run` has another name. The others are for `cp`, or take the edits themselves.
+            Purpose::OneOff(id, _) if self.project.services.contains_key(&id.name) => Default::default(),
+            Purpose::Up | Purpose::Run { .. } | Purpose::OneOff(..) => {
+                Box::pin(directories.edits(stack, &services)).await?
+            }
         };
         self.choose_ports(seen)?;
         let (vms, previews) = Box::pin(self.preview(stack, seen, purpose)).await?;

@@ -8,7 +8,8 @@ use lockstep_abi::edit::Rule;
 use super::events::Events;
 use super::folder::Folder;
 use super::guest::Guest;
-use super::mirror::{Mirror, Reaction};
+use super::mirror::Mirror;
+use super::round::Round;
 use super::scan::SETTLING;
 
 /// The longest wait of a round, and so the time between two checks that the service still runs.
@@ -17,23 +18,6 @@ const ROUND: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Those scans take at most one part in so many of the time.
 const POLL_SHARE: u32 = 20;
-
-/// What has happened in one round.
-#[derive(Debug, Default)]
-pub struct Round {
-    /// The files that the service has got, as the user would write them.
-    pub carried: Vec<String>,
-    /// Those that the last round has not had.
-    pub warnings: Vec<String>,
-    /// What the edits ask for.
-    pub reaction: Option<Reaction>,
-    /// Whether the user has edited files since the last round.
-    pub has_edits: bool,
-    /// Whether the service has started without edits that it had got before.
-    pub was_stale: bool,
-    /// Why the session has ended.
-    pub failure: Option<anyhow::Error>,
-}
 
 /// See the module.
 pub struct Feed {

@@ -9,18 +9,9 @@ use lockstep_abi::exec::tree::DEPTH_MAX;
 use nix::libc;
 
 use super::events::Events;
-use super::feed::Round;
 use super::guest::{Guest, Put, Top, error_of};
+use super::round::{Reaction, Round};
 use super::scan::{Entry, Scan, Source};
-
-/// What follows an edit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reaction {
-    /// The service restarts.
-    Restart,
-    /// The service gets a new image.
-    Rebuild,
-}
 
 /// Where a service has the files.
 #[derive(Clone, Debug)]

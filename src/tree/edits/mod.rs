@@ -10,7 +10,7 @@
 //! | `guest` | the client of the guest's kernel |
 //! | `mirror` | files of which the host has the true version |
 //! | `folder`, `databases` | a folder that the services write to as well |
-//! | `feed` | follows several of these |
+//! | `feed`, `round` | follow several of these, and report |
 
 mod databases;
 mod events;
@@ -19,15 +19,17 @@ mod folder;
 mod guest;
 mod mirror;
 mod patterns;
+mod round;
 mod scan;
 
 pub use lockstep_abi::edit::Rule;
 
-pub use self::feed::{Feed, Round};
+pub use self::feed::Feed;
 pub use self::folder::{FirstCopy, Folder, Verdict};
 pub use self::guest::{Guest, OldKernel};
-pub use self::mirror::{Destination, Mirror, Reaction};
+pub use self::mirror::{Destination, Mirror};
 pub use self::patterns::Patterns;
+pub use self::round::{Reaction, Round};
 pub use self::scan::Source;
 
 /// "a", "a, b", or "a, b, c and 4 more".

@@ -98,8 +98,8 @@ mod tests {
             ("node_modules/", "node_modules node_modules/a/b", "web/node_modules node_modules2"),
             ("*.log", "a.log .log", "logs/a.log"),
             ("**/*.go ./gen/?.[ch]", "a.go a/b/c.go gen/x.c", "a.gold gen/xy.c"),
-            ("**.md", "a.md docs/a.md", "md"),
-            ("docs !docs/keep docs/keep/*.tmp", "docs/a docs/keep/a.tmp", "docs/keep docs/keep/a"),
+            ("**.md", "a.md notes/a.md", "md"),
+            ("notes !notes/keep notes/keep/*.tmp", "notes/a notes/keep/a.tmp", "notes/keep notes/keep/a"),
         ] {
             let all = Patterns::new(Path::new("/app"), patterns.split(' '), Path::new("/app"));
             assert!(matched.split(' ').all(|path| all.matches(Path::new(path))), "{patterns}");
