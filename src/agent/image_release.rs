@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Context;
 use lockstep_arbiter::catalogue;
 use lockstep_arbiter::zookeeper::Sessions;
-use lockstep_cluster::records::attached_images::{self, GuestId, Horizon, Moment, Row};
+use lockstep_cluster::records::attached_images::{self, Horizon, Moment, Row};
 use lockstep_cluster::records::table::Followed;
 use lockstep_cluster::state::reader::read_current_over;
 use lockstep_cluster::state::watcher::ViewResult;
@@ -84,14 +84,17 @@ impl Task {
     async fn keep(&self, view: &View, name: &str, row: &Row) -> anyhow::Result<()> {
         let new = match view.vms.get(name).filter(|vm| vm.spec.is_some()) {
             Some(vm) if !self.runs(vm) => return Ok(()),
-            Some(vm) if GuestId::of(vm) == row.guest => Some(self.renewed(name, vm, row.clone()).await?),
+            Some(vm) if vm.guest_id() == row.guest => Some(self.renewed(name, vm, row.clone()).await?),
             // The row may be newer than this view.
             Some(_) | None => {
                 let view = read_current_over(&self.sessions).await?;
                 view.check_specs(|vm, _| vm == name)?;
                 match view.vms.get(name).filter(|vm| vm.spec.is_some()) {
-                    Some(vm) if !self.runs(vm) || GuestId::of(vm) == row.guest => return Ok(()),
-                    Some(vm) => Some(self.renewed(name, vm, Row::of(vm)).await?).filter(|it| !it.images.is_empty()),
+                    Some(vm) if !self.runs(vm) || vm.guest_id() == row.guest => return Ok(()),
+                    Some(vm) => {
+                        let first = Row::new(vm.guest_id(), vm.runner().and_then(|runner| runner.image));
+                        Some(self.renewed(name, vm, first).await?).filter(|row| !row.images.is_empty())
+                    }
                     None => None,
                 }
             }

@@ -16,7 +16,6 @@ use std::time::{Duration, SystemTime};
 use lockstep_backup::snapshots::upkeep::Upkeep;
 use lockstep_cluster::files::space::AgentSpace;
 use lockstep_cluster::files::{Directory, images};
-use lockstep_cluster::records::attached_images::GuestId;
 use lockstep_cluster::state::{View, Vm};
 use lockstep_image::cache;
 use lockstep_image::roots::{RootId, Roots};
@@ -125,7 +124,7 @@ impl Images {
     pub(super) fn recheck(&self, vm: &Vm) {
         let specified = vm.spec.as_ref().and_then(|spec| Some(spec.is.guest.as_ref()?.image.as_ref()?.id));
         let rows = self.attached.rows().unwrap_or_default();
-        let attached = rows.values().filter(|row| row.guest == GuestId::of(vm)).flat_map(|row| row.all());
+        let attached = rows.values().filter(|row| row.guest == vm.guest_id()).flat_map(|row| row.all());
         let ids = Vec::from_iter([images::of_vm(vm), specified].into_iter().flatten().chain(attached));
         for (need, search) in self.searches.iter().filter(|(need, _)| ids.contains(&need.id)) {
             let (id, search) = (need.id, search.clone());
@@ -215,7 +214,7 @@ impl Images {
             return Root::Coming;
         }
         let row = rows.as_ref().and_then(|rows| rows.get(&start.slot.vm));
-        let row = row.filter(|row| row.guest == GuestId::of(vm) && !matches!(origin, Origin::Boot { .. }));
+        let row = row.filter(|row| row.guest == vm.guest_id() && !matches!(origin, Origin::Boot { .. }));
         if let (Some(user), Some(_)) = (other_user, row) {
             return Root::Missing(format!(
                 "`{user}` cannot read the images that the guest has got since its boot (--run-as)"

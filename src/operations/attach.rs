@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use lockstep_cluster::files::images::RUN_AS_LABEL;
 use lockstep_cluster::records::Replica;
-use lockstep_cluster::records::attached_images::{GuestId, table};
+use lockstep_cluster::records::attached_images::table;
 use lockstep_cluster::scheduling::features;
 use lockstep_cluster::state::{View, Vm};
 use lockstep_hypervisor::console_port::wire::Command;
@@ -58,7 +58,7 @@ async fn attach_through_any_host(managed: &Managed, name: &str, image: RootId) -
             Ok(view) => {
                 let vm = managed.vm(&view, name)?;
                 ensure!(!vm.has_ended() && !vm.is_lost_for_good(), "it has ended");
-                ensure!(*guest.get_or_insert(GuestId::of(vm)) == GuestId::of(vm), "it has booted meanwhile");
+                ensure!(*guest.get_or_insert(vm.guest_id()) == vm.guest_id(), "it has booted meanwhile");
                 if let Some(obstacle) = obstacle(&view, vm) {
                     bail!(obstacle);
                 }
@@ -94,7 +94,9 @@ enum Attempt {
 async fn attempt(managed: &Managed, name: &str, vm: &Vm, image: RootId) -> anyhow::Result<Attempt> {
     let runner = vm.runner().context("no host runs it (lockstep vms)")?;
     // The log must never name an image that the agents could release.
-    table(&managed.writer.sessions).change(|rows| rows.entry(name.into()).or_default().add(vm, image)).await?;
+    table(&managed.writer.sessions)
+        .change(|rows| rows.entry(name.into()).or_default().add(vm.guest_id(), runner.image, image))
+        .await?;
     // A host that has lost its power does not close the connection.
     let is_replaced = async {
         let runs = |view: &View| view.vms.get(name).and_then(Vm::runner).is_some_and(|it| it.host == runner.host);

@@ -28,7 +28,7 @@ impl Shop {
         let (registry, mut computers) = (Registry::start(), Computers::cluster(&["a", "b", "c", "you"], 3));
         for version in 1..=7 {
             let image = Image::busybox(json!({ "Cmd": ["/bin/sh", "-c", PROGRAM] }));
-            let text = format!("version {version}.");
+            let text = format!("edition {version}.");
             registry.push(&format!("app:{version}"), &image.with(Layer::default().file("version", &text).gzip()));
         }
         computers.reach_registry("you", &registry);
@@ -52,7 +52,7 @@ impl Shop {
     #[track_caller]
     fn runs(&self, version: u32, start_of_db: &str) {
         let read = "cd ~/shop; lockstep compose exec -T app cat /version";
-        self.computers.prints("you", read, &format!("version {version}."));
+        self.computers.prints("you", read, &format!("edition {version}."));
         assert_eq!(self.start_of_db(), start_of_db, "`db` has started again");
     }
 
@@ -106,7 +106,7 @@ fn a_recording_has_the_images_of_updates() {
     computers.run("you", &format!("lockstep save {VM}"));
     // This computer must get every image from the hosts.
     computers.run("you", &format!("export XDG_CACHE_HOME=/root/other; lockstep debug {VM} --save /root/saved.log"));
-    computers.prints("you", "lockstep log /root/saved.log --text --only control", "attach ");
+    computers.prints("you", "XDG_CACHE_HOME=/root/other lockstep log /root/saved.log --text --only control", "attach ");
     computers.crash_together(&HOSTS);
     let replayed = computers.run("you", "XDG_CACHE_HOME=/root/other lockstep replay /root/saved.log");
     assert!(replayed.contains("equivalent"), "{replayed}");
@@ -126,8 +126,8 @@ fn old_images_are_closed_and_deleted() {
     }
     for host in HOSTS {
         // An image that has just arrived would stay for two minutes.
-        let kept = format!("grep -aho 'version [0-9]\\.' {IMAGES}/*.img | sort -u | tr -dc 0-9");
-        // The last but one is for `rollback`.
-        computers.prints(host, &format!("touch -cd '1 hour ago' {IMAGES}/*.img; echo kept $({kept})."), "kept 167.");
+        let kept = format!("grep -aho 'edition [0-9]\\.' {IMAGES}/*.img | sort -u | tr -dc 0-9");
+        // The snapshots before the last three updates have theirs.
+        computers.prints(host, &format!("touch -cd '1 hour ago' {IMAGES}/*.img; echo kept $({kept})."), "kept 14567.");
     }
 }

@@ -10,7 +10,6 @@ use lockstep_image::roots::RootId;
 use serde::{Deserialize, Serialize};
 
 use super::table::Table;
-use crate::state::Vm;
 
 /// The most detached images of a guest that stay only for its history, or for the stretch of `--keep-last`.
 pub const MAX_PAST_IMAGES: usize = 16;
@@ -23,13 +22,6 @@ pub struct GuestId {
     pub vm: Option<u32>,
     /// The [`boot`](super::placement::Placement::boot) of its placement.
     pub boot: Option<u64>,
-}
-
-impl GuestId {
-    /// The guest that a VM has, has had last, or is about to boot.
-    pub fn of(vm: &Vm) -> Self {
-        GuestId { vm: vm.spec.as_ref().and_then(|it| it.is.id), boot: vm.placement.as_ref().and_then(|it| it.is.boot) }
-    }
 }
 
 /// The images of one guest.
@@ -78,9 +70,9 @@ pub struct Horizon {
 }
 
 impl Row {
-    /// That of the guest of `vm`, which runs, before it has got any image.
-    pub fn of(vm: &Vm) -> Self {
-        Row { guest: GuestId::of(vm), root: vm.runner().and_then(|runner| runner.image), images: Vec::new() }
+    /// That of a guest that has booted from `root`, and has got no other image yet.
+    pub fn new(guest: GuestId, root: Option<RootId>) -> Self {
+        Row { guest, root, images: Vec::new() }
     }
 
     /// All its images.
@@ -88,10 +80,10 @@ impl Row {
         self.root.into_iter().chain(self.images.iter().map(|image| image.id))
     }
 
-    /// Notes that an image is about to be attached to the guest of `vm`, which runs.
-    pub fn add(&mut self, vm: &Vm, id: RootId) {
-        if self.guest != GuestId::of(vm) || self.all().next().is_none() {
-            *self = Row::of(vm);
+    /// Notes that an image is about to be attached to a guest that has booted from `root`.
+    pub fn add(&mut self, guest: GuestId, root: Option<RootId>, id: RootId) {
+        if self.guest != guest || self.all().next().is_none() {
+            *self = Row::new(guest, root);
         }
         let earlier = self.images.extract_if(.., |image| image.id == id).last();
         self.images.push(Image { id, requests: earlier.map_or(1, |it| it.requests.wrapping_add(1)), detached: None });

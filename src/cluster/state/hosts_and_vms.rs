@@ -16,6 +16,7 @@ use serde::Serialize;
 
 use super::error::ClusterError;
 use super::raw_nodes::Tree;
+use crate::records::attached_images::GuestId;
 use crate::records::paths::{Paths, host_of, node_of, vm_of};
 use crate::records::placement::Placement;
 use crate::records::{Host, Replica};
@@ -113,6 +114,12 @@ impl Vm {
     /// The program of the VM's guest from the next boot on.
     pub fn next_program(&self) -> &Program {
         self.spec.as_ref().map_or(Program::none(), |spec| spec.is.next_program())
+    }
+
+    /// The guest that it has, has had last, or is about to boot.
+    pub fn guest_id(&self) -> GuestId {
+        let boot = self.placement.as_ref().and_then(|placement| placement.is.boot);
+        GuestId { vm: self.spec.as_ref().and_then(|spec| spec.is.id), boot }
     }
 
     /// Whether the agents have recorded the end of its guest.

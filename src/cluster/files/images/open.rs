@@ -14,7 +14,7 @@ use lockstep_machine::machine::snapshot::RootImageId;
 
 use crate::files::images;
 use crate::local_system::supervisor::MANAGED_VARIABLE;
-use crate::records::attached_images::{self, GuestId};
+use crate::records::attached_images;
 use crate::state::View;
 use crate::state::reader::{self, read_current};
 
@@ -101,7 +101,7 @@ pub fn fetch_when_needed(arbiter: &ArbiterUri, directory: Option<Roots>) -> std:
 pub async fn open_for(arbiter: &ArbiterUri, name: &str) -> anyhow::Result<()> {
     let Some(vm) = cluster(arbiter).await?.and_then(|mut view| view.vms.remove(name)) else { return Ok(()) };
     let rows = attached_images::table(&reader::open(arbiter)?).read().await?;
-    let row = rows.get(name).filter(|row| row.guest == GuestId::of(&vm));
+    let row = rows.get(name).filter(|row| row.guest == vm.guest_id());
     if let Some(root) = row.and_then(|row| row.root).or_else(|| images::of_vm(&vm)) {
         open(arbiter, root.into(), None).await?;
     }
