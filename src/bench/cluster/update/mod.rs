@@ -120,11 +120,11 @@ fn in_docker(bench: &Bench, cluster: &Cluster, engine: &Engine, updates: u8) -> 
 /// The bytes that a host has received from other computers, for any purpose.
 fn received(cluster: &Cluster, host: usize) -> anyhow::Result<u64> {
     let table = cluster.network(host).within(|| fs::read_to_string("/proc/thread-self/net/dev"))??;
-    let cards = table.lines().filter_map(|line| line.split_once(':')).filter(|(name, _)| name.trim() != "lo");
-    cards
-        .map(|(_, numbers)| numbers.split_whitespace().next()?.parse::<u64>().ok())
-        .sum::<Option<_>>()
-        .context(table.clone())
+    // The bridge would count the frames of its port a second time.
+    let rows = table.lines().filter_map(|line| line.split_once(':'));
+    let cards = rows.filter(|(name, _)| !matches!(name.trim(), "lo" | "bridge"));
+    let bytes = cards.map(|(_, numbers)| numbers.split_whitespace().next()?.parse::<u64>().ok());
+    bytes.sum::<Option<u64>>().context("/proc/net/dev has an unexpected format")
 }
 
 /// The versions of the large image that a host has.
