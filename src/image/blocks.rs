@@ -17,7 +17,8 @@ use tempfile::NamedTempFile;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::roots::{RootId, Roots};
-use super::{cache, copy, scratch};
+use super::scan::scan;
+use super::{cache, copy, digest, scratch};
 
 const BLOCK: u64 = 4096;
 const HASH_BYTES: u64 = 8;
@@ -30,6 +31,9 @@ const MOST_SOURCES: usize = 64;
 /// multiple of the new image's size.
 const READ_FACTOR: u64 = 4;
 const ALWAYS_READ_BYTES: u64 = 256 << 20;
+
+/// The disk gets an image in pieces of this size, while the next ones are copied.
+const WRITE_BACK_BYTES: u64 = 16 << 20;
 
 /// The directory beside the images with their hashes, each under its image's name.
 const STORED: &str = ".blocks";
@@ -46,13 +50,10 @@ impl Hashes {
 
     /// Reads the first `bytes` of a file.
     pub fn of(file: &File, bytes: u64) -> io::Result<Self> {
-        const CHUNK: u64 = 64 * BLOCK;
-        let (mut hashes, mut buffer) = (Vec::new(), vec![0; CHUNK as usize]);
-        for at in (0..bytes).step_by(CHUNK as usize) {
-            let chunk = &mut buffer[..(bytes - at).min(CHUNK) as usize];
-            file.read_exact_at(chunk, at)?;
-            chunk.chunks(BLOCK as usize).for_each(|block| hashes.extend_from_slice(&xxh3_64(block).to_le_bytes()));
-        }
+        let mut hashes = Vec::new();
+        scan(file, 0..bytes, digest::access(), |piece| {
+            piece.chunks(BLOCK as usize).for_each(|block| hashes.extend_from_slice(&xxh3_64(block).to_le_bytes()));
+        })?;
         Ok(Hashes(hashes))
     }
 
@@ -274,8 +275,8 @@ impl Assembly {
         let follows = |one: &Option<Origin>, next: &Option<Origin>| {
             one.map(|origin| Origin { block: origin.block + 1, ..origin }) == *next
         };
-        let mut at = 0;
-        for run in self.origins.chunk_by(follows) {
+        let (mut at, mut written_back) = (0, 0);
+        for run in self.origins.chunk_by(follows).flat_map(|run| run.chunks((WRITE_BACK_BYTES / BLOCK) as usize)) {
             let bytes = (run.len() as u64 * BLOCK).min(self.id.bytes - at);
             if let Some(Origin { source, block }) = run[0] {
                 let start = u64::from(block) * BLOCK;
@@ -283,6 +284,10 @@ impl Assembly {
                 copy::append(&self.sources[source as usize].1, start..start + bytes, file)?;
             }
             at += bytes;
+            if at - written_back >= WRITE_BACK_BYTES {
+                copy::begin_write_back(file);
+                written_back = at;
+            }
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 //! replay finds it.
 
 use std::fs;
-use std::io::{self, Read};
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -95,7 +95,7 @@ fn write_beside(tree: &Tree, out: &Path, rewrites: bool) -> anyhow::Result<Named
 /// A hash of what the image is made from: names, owners and permissions; for the host's files also size, inode and time
 /// of change.
 fn key(tree: &Tree, rewriter: &str) -> io::Result<u128> {
-    let (mut key, mut buffer) = (Xxh3::new(), vec![0; 1 << 16]);
+    let mut key = Xxh3::new();
     key.update(rewriter.as_bytes());
     for (path, id) in tree.walk() {
         let node = tree.node(id);
@@ -116,14 +116,7 @@ fn key(tree: &Tree, rewriter: &str) -> io::Result<u128> {
                     found.ctime_nsec() as u64,
                 ]);
             }
-            Kind::File(data) => {
-                numbers.push(2);
-                let (length, mut reader) = data.open()?;
-                numbers.push(length);
-                while let read @ 1.. = reader.read(&mut buffer)? {
-                    key.update(&buffer[..read]);
-                }
-            }
+            Kind::File(data) => numbers.extend([2, data.scan(|piece| key.update(piece))?]),
             Kind::Link(target) => {
                 numbers.push(3);
                 key.update(target);

@@ -3,7 +3,9 @@
 use std::fs::File;
 use std::io;
 use std::ops::Range;
+use std::os::fd::AsRawFd;
 
+use nix::libc;
 use rustix::fs::copy_file_range;
 
 use super::tree::Part;
@@ -20,4 +22,10 @@ pub(crate) fn append(from: &File, Range { mut start, end }: Range<u64>, mut to: 
         }
     }
     Ok(())
+}
+
+/// Lets the disk begin to write what a file has so far, so that a later flush has less to wait for. That reports errors.
+pub(crate) fn begin_write_back(file: &File) {
+    // SAFETY: the call takes only integers, and the descriptor is open.
+    unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
 }

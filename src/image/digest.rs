@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, BufReader};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
@@ -14,13 +14,14 @@ use rustix::fs::{XattrFlags, getxattr, setxattr};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::Xxh3;
 
+use super::scan::{Access, scan};
 use super::tree::naming;
 
-/// The size of the buffers in which images are read.
+/// The size of the buffers in which images are compared.
 const CHUNK: usize = 256 << 10;
 const ATTRIBUTE: &str = "user.lockstep.digest";
 
-/// How long a digest is [remembered](remember_digests). A disk can damage a file without changing its times.
+/// How long a digest is [remembered](tune_for_command). A disk can damage a file without changing its times.
 const REMEMBERED_FOR: Duration = Duration::from_secs(30);
 /// A smaller file is read so fast that it could change afterwards, within the same tick of its times.
 const LEAST_REMEMBERED_BYTES: u64 = 1 << 20;
@@ -32,10 +33,16 @@ type Remembered = BTreeMap<Version, (u128, Instant)>;
 
 static REMEMBERED: OnceLock<Mutex<Remembered>> = OnceLock::new();
 
-/// Lets this process compute the digest of an unchanged file only once in 30 seconds. That is for a command, whose steps
-/// open the same images many times. Agents and replicas must not call it: they read an image to find damage.
-pub fn remember_digests() {
+/// Lets this process map images to read them, and compute the digest of an unchanged file only once in 30 seconds. A
+/// command's steps open the same images many times. Agents and replicas must not call it: they read an image to find
+/// damage.
+pub fn tune_for_command() {
     REMEMBERED.get_or_init(Mutex::default);
+}
+
+/// How this process reads images that others may change.
+pub(crate) fn access() -> Access {
+    if REMEMBERED.get().is_some() { Access::Map } else { Access::Read }
 }
 
 fn remembered() -> Option<MutexGuard<'static, Remembered>> {
@@ -49,7 +56,7 @@ fn version(file: &File) -> Option<Version> {
     Some((found.dev(), found.ino(), found.len(), found.ctime(), found.ctime_nsec()))
 }
 
-/// The digest of a file, from `compute` unless it is [remembered](remember_digests).
+/// The digest of a file, from `compute` unless it is [remembered](tune_for_command).
 pub fn digest_of(file: &File, compute: impl FnOnce() -> io::Result<u128>) -> io::Result<u128> {
     let version = version(file);
     if let Some((digest, _)) = version.and_then(|version| remembered()?.get(&version).copied()) {
@@ -82,20 +89,13 @@ pub(crate) fn open(path: &Path) -> io::Result<BufReader<File>> {
 
 /// Reads a whole file. Returns its length and its digest.
 pub(crate) fn compute(path: &Path) -> io::Result<(u64, u128)> {
-    let read = || {
-        let file = File::open(path)?;
-        let hash = || {
-            let (mut file, mut hash) = (BufReader::with_capacity(CHUNK, &file), Xxh3::new());
-            while let chunk @ [_, ..] = file.fill_buf()? {
-                let length = chunk.len();
-                hash.update(chunk);
-                file.consume(length);
-            }
-            Ok(hash.digest128())
-        };
-        Ok((file.metadata()?.len(), digest_of(&file, hash)?))
-    };
-    read().map_err(|error| naming(path, error))
+    File::open(path).and_then(|file| compute_with(&file, access())).map_err(|error| naming(path, error))
+}
+
+pub(crate) fn compute_with(file: &File, access: Access) -> io::Result<(u64, u128)> {
+    let (bytes, mut hash) = (file.metadata()?.len(), Xxh3::new());
+    let compute = || scan(file, 0..bytes, access, |piece| hash.update(piece)).map(|()| hash.digest128());
+    Ok((bytes, digest_of(file, compute)?))
 }
 
 pub(crate) fn recorded(path: &Path) -> Result<u128, Errno> {

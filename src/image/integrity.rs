@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-pub use super::digest::{damaged, digest_of, remember_digests};
+pub use super::digest::{damaged, digest_of, tune_for_command};
 use super::{cache, digest};
 
 /// By this variable, an agent tells its processes its own directory of `Roots`.

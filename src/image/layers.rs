@@ -6,13 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{self, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
 use bincode::{Decode, Encode};
+use tempfile::NamedTempFile;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::archive::{self, Budget, Entry};
@@ -227,12 +228,16 @@ impl Unpacker {
         tree.walk().filter_map(layer_of).collect()
     }
 
-    /// Adds the root image of these files to the store, with the listings of the layers that were stacked.
-    pub(crate) fn finish(self, files: &Tree) -> anyhow::Result<RootId> {
+    /// Adds the root image of these files to the store by `add`, with the listings of the layers that were stacked.
+    pub(crate) fn finish(
+        self,
+        files: &Tree,
+        add: fn(&Roots, NamedTempFile) -> io::Result<RootId>,
+    ) -> anyhow::Result<RootId> {
         let file = self.roots.begin()?;
         let places = erofs::write_file(files, file.as_file())
             .with_context(|| format!("cannot write its root image in {}", self.roots.directory().display()))?;
-        let root = self.roots.add(file, None)?;
+        let root = add(&self.roots, file)?;
         // Known layers are listed anew, so that the next pull checks only one image, and older ones may be pruned.
         for Layer { digest, cost, entries, .. } in self.layers {
             let listed = |(path, entry): (PathBuf, _)| (path.as_os_str().as_bytes().into(), Listed::of(entry, &places));

@@ -28,6 +28,7 @@ pub mod reference;
 pub mod registry;
 pub mod rewritten;
 pub mod roots;
+mod scan;
 pub mod scratch;
 pub mod store;
 pub mod tree;

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 
 use super::digest;
+use super::scan::Access;
 use super::tree::naming;
 
 /// The beginning of the names of images that are being written.
@@ -47,12 +48,21 @@ impl RootId {
     pub fn of(path: &Path) -> io::Result<Self> {
         digest::compute(path).map(|(bytes, digest)| RootId { bytes, digest })
     }
+
+    fn of_new(file: &NamedTempFile) -> io::Result<Self> {
+        let computed = digest::compute_with(file.as_file(), Access::Map);
+        computed.map(|(bytes, digest)| RootId { bytes, digest }).map_err(|error| naming(file.path(), error))
+    }
 }
 
 impl fmt::Display for RootId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.digest)
     }
+}
+
+fn invalid(text: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
 fn are_equal(a: &Path, b: &Path) -> io::Result<bool> {
@@ -68,7 +78,7 @@ fn are_equal(a: &Path, b: &Path) -> io::Result<bool> {
     }
 }
 
-/// Such a directory. A file gets its name only when it is whole and on the disk.
+/// Such a directory. A file gets its name only when it is whole.
 #[derive(Clone, Debug)]
 pub struct Roots {
     directory: PathBuf,
@@ -118,31 +128,49 @@ impl Roots {
         begin().map_err(|error| naming(&self.directory, error))
     }
 
-    /// Adds an image. Fails if it is not the `expected` one.
+    /// Adds an image, and waits until it is on the disk. Fails if it is not the `expected` one.
     pub fn add(&self, file: NamedTempFile, expected: Option<RootId>) -> io::Result<RootId> {
-        let invalid = |text| Err(io::Error::new(io::ErrorKind::InvalidData, text));
         // The disk works while the digest is computed.
         let (id, synced) = std::thread::scope(|scope| {
             let syncing = std::thread::Builder::new().spawn_scoped(scope, || file.as_file().sync_all())?;
-            io::Result::Ok((RootId::of(file.path())?, syncing.join().expect("a system call does not panic")))
+            io::Result::Ok((RootId::of_new(&file)?, syncing.join().expect("a system call does not panic")))
         })?;
         if let Some(expected) = expected.filter(|expected| *expected != id) {
-            return invalid(format!("the image {expected} arrived with the digest {id}"));
+            return Err(invalid(format!("the image {expected} arrived with the digest {id}")));
         }
+        synced.map_err(|error| naming(file.path(), error))?;
+        self.name(file, id)?;
+        File::open(&self.directory)?.sync_all().map(|()| id)
+    }
+
+    /// Adds an image that can be made again, without waiting for the disk. If the power fails before a
+    /// [flush](Self::flush_in_background) has ended, the image may be damaged.
+    #[cfg(feature = "registry")]
+    pub(crate) fn add_unflushed(&self, file: NamedTempFile) -> io::Result<RootId> {
+        let id = RootId::of_new(&file)?;
+        self.name(file, id).map(|()| id)
+    }
+
+    /// Ignores errors: whoever uses an image checks its digest.
+    #[cfg(feature = "registry")]
+    pub(crate) fn flush_in_background(&self, id: RootId) {
+        let path = self.path(id);
+        let _ = std::thread::Builder::new().spawn(move || File::open(path)?.sync_all());
+    }
+
+    /// Gives a new file the name of its digest, unless that image is here.
+    fn name(&self, file: NamedTempFile, id: RootId) -> io::Result<()> {
         let path = self.path(id);
         if RootId::of(&path).is_ok_and(|there| there.digest == id.digest) {
             // XXH3 finds accidents, but an image can be made to have the digest of another.
             let is_same = are_equal(file.path(), &path)?;
-            return if is_same { Ok(id) } else { invalid(format!("two different images have the digest {id}")) };
+            return if is_same { Ok(()) } else { Err(invalid(format!("two different images have the digest {id}"))) };
         }
         if self.repair(id, file.path()).is_ok() {
-            return Ok(id);
+            return Ok(());
         }
-        synced?;
         let unfinished = file.path().to_owned();
-        digest::keeping(&unfinished, || file.persist(&path)).map_err(|error| naming(&path, error.error))?;
-        File::open(&self.directory)?.sync_all()?;
-        Ok(id)
+        digest::keeping(&unfinished, || file.persist(&path)).map(drop).map_err(|error| naming(&path, error.error))
     }
 
     /// Overwrites a damaged image with an intact `copy`. Unlike a new file, that also reaches the machines that have it

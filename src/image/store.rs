@@ -178,7 +178,8 @@ impl Store {
         unpacker: Unpacker,
     ) -> anyhow::Result<Pulled> {
         let _held = self.hold()?;
-        let image = Pulled { name: name.to_string(), digest, blobs: Vec::new(), root: unpacker.finish(files)? };
+        let root = unpacker.finish(files, |roots, file| roots.add(file, None))?;
+        let image = Pulled { name: name.to_string(), digest, blobs: Vec::new(), root };
         self.add(&image).map(|()| image)
     }
 

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub use super::extended::Extended;
+use super::scan::{Access, scan};
 
 /// The number of a node in its [`Tree`].
 pub type NodeId = usize;
@@ -46,6 +47,26 @@ impl Data {
             }
             Data::Part { file, offset, length } => (*length, Box::new(Part::new(file, *offset, *length))),
         })
+    }
+
+    /// Calls `visit` with all bytes, piece by piece, and returns their number.
+    pub fn scan(&self, mut visit: impl FnMut(&[u8])) -> io::Result<u64> {
+        match self {
+            Data::Bytes(bytes) => {
+                visit(bytes);
+                Ok(bytes.len() as u64)
+            }
+            Data::File(path) => {
+                let read = |file: File| {
+                    let length = file.metadata()?.len();
+                    scan(&file, 0..length, Access::Read, visit).map(|()| length)
+                };
+                File::open(path).and_then(read).map_err(|error| naming(path, error))
+            }
+            Data::Part { file, offset, length } => {
+                scan(file, *offset..offset + length, super::digest::access(), visit).map(|()| *length)
+            }
+        }
     }
 
     /// All bytes. Fails if there are more than `limit`.

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::io::Read;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -64,19 +63,13 @@ pub struct ServiceImage<'a> {
 
 /// A digest of all files. Unlike that of an image, it does not depend on their layout, or on hard links.
 fn digest_of(tree: &Tree) -> anyhow::Result<String> {
-    let (mut digest, mut buffer) = (Xxh3::new(), vec![0; 1 << 18]);
+    let mut digest = Xxh3::new();
     let mut add = |bytes: &[u8]| digest.update(bytes);
     for (path, id) in tree.walk() {
         let node = tree.node(id);
         let (kind, length) = match &node.kind {
             Kind::Directory(_) => (0, 0),
-            Kind::File(data) => {
-                let (length, mut reader) = data.open()?;
-                while let read @ 1.. = reader.read(&mut buffer)? {
-                    add(&buffer[..read]);
-                }
-                (1, length)
-            }
+            Kind::File(data) => (1, data.scan(&mut add)?),
             Kind::Link(target) => {
                 add(target);
                 (2, target.len() as u64)

@@ -27,6 +27,7 @@ use self::retry::{Failure, retrying};
 use self::settings::Endpoint;
 use super::oci::{Content, Descriptor, Digest, LARGEST_DOCUMENT, MOST_INDEXES, Manifest};
 use super::reference::{Reference, Version};
+use super::roots::Roots;
 use super::store::{Pulled, Store};
 use super::tree::Data;
 use super::{archive, container};
@@ -98,11 +99,13 @@ fn pull_from(endpoint: Endpoint, store: &Store, name: &Reference, report: Report
                 }
                 Ok(Data::File(store.blob(&layer.digest)))
             })?;
-            unpacker.finish(&container::configure(files, &settings)?)?
+            unpacker.finish(&container::configure(files, &settings)?, Roots::add_unflushed)?
         }
     };
     let pulled = Pulled { name: name.to_string(), digest, blobs, root };
     store.add(&pulled)?;
+    // This comes last, because the flush of the name would wait for it.
+    store.roots().flush_in_background(root);
     Ok(pulled)
 }
 

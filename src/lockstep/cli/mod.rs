@@ -333,7 +333,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     }
     #[cfg(feature = "cluster")]
     if matches!(cli.command, Command::Compose(_) | Command::Protect(_) | Command::Update(_)) {
-        lockstep_image::integrity::remember_digests();
+        lockstep_image::integrity::tune_for_command();
     }
     lockstep_transport::configure(Settings { keys: cli.keys, insecure_plaintext: cli.insecure_plaintext });
     lockstep_transport::trust_users(cli.trust_user);
