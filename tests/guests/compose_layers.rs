@@ -149,7 +149,7 @@ fn a_program_that_has_spilled_runs_and_many_small_files_are_saved() {
 fn a_vm_that_is_killed_while_it_spills_finds_its_last_save() {
     let project = project("");
     let user = &project.0;
-    define(user, &["app: hostname: app"]);
+    define(user, &["app: restart: always"]);
     user.gets("compose up -d");
     let saved = says(user, "app", "seq 2000000 >/numbers; md5sum /numbers");
     user.gets("compose stop");
@@ -158,6 +158,6 @@ fn a_vm_that_is_killed_while_it_spills_finds_its_last_save() {
     let vm: serde_json::Value = serde_json::from_str(&user.gets("vms --json").0).unwrap();
     let pid = vm.pointer("/sides/0/record/process/pid").unwrap_or_else(|| panic!("{vm}")).to_string();
     assert!(Command::new("kill").args(["-KILL", &pid]).status().unwrap().success());
-    eventually("the next boot", || user.run("protect shop-app --boot-anew", &[]).status.success().then_some(()));
+    eventually("the next boot", || user.run("compose exec app true", &[]).status.success().then_some(()));
     assert_eq!(says(user, "app", "md5sum /numbers"), saved);
 }

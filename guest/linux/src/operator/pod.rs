@@ -38,12 +38,17 @@ use crate::sched::{self, WaitQueue};
 use crate::tty::line;
 use crate::{clock, signal};
 
+/// How long a request waits for a container that is starting.
+const LOAD_TIMEOUT_NS: u64 = 30_000_000_000;
+
 struct Pod {
     members: RefCell<Vec<Rc<Member>>>,
     /// Woken when anything of a member changes.
     changed: WaitQueue,
     /// The standard streams of a sole member.
     console: [Option<Rc<Open>>; 3],
+    /// Whether the supervisors have had their first turn.
+    has_begun: Cell<bool>,
     /// Whether the power button was pressed.
     shuts_down: Cell<bool>,
     /// Whether the members are no longer those of the boot.
@@ -71,8 +76,9 @@ pub fn init(containers: Vec<Settings>, console: [Option<Rc<Open>>; 3]) {
         let is_wanted = settings.first("started").is_some();
         Member::new(Definition { settings, image: images::of_boot() }, is_wanted)
     };
-    let (members, (shuts_down, is_replaced)) = (Vec::from_iter(containers.into_iter().map(member)), Default::default());
-    let pod = Pod { members: members.into(), changed: WaitQueue::new(), console, shuts_down, is_replaced };
+    let (members, (has_begun, shuts_down, is_replaced)) =
+        (Vec::from_iter(containers.into_iter().map(member)), Default::default());
+    let pod = Pod { members: members.into(), changed: WaitQueue::new(), console, has_begun, shuts_down, is_replaced };
     *POD.borrow_mut() = Some(alloc::boxed::Box::leak(pod.into()));
 }
 
@@ -81,6 +87,9 @@ pub fn init(containers: Vec<Settings>, console: [Option<Rc<Open>>; 3]) {
 pub fn run() -> u8 {
     layer::delete_others(&Vec::from_iter(members().iter().map(|member| member.name.clone())));
     members().into_iter().for_each(supervisor::spawn);
+    sched::yield_now();
+    pod().has_begun.set(true);
+    pod().changed.wake();
     let sole = members().into_iter().find(|member| member.is_sole());
     until(|| match &sole {
         Some(sole) => sole.is_at_rest(),
@@ -155,6 +164,11 @@ pub(super) fn running(name: Option<&[u8]>) -> Result<Rc<Container>, Failure> {
         return Ok(machine());
     }
     let member = member(name)?;
+    // The host reports a boot before the layers are loaded.
+    let is_loading = || member.phase() == pod::Phase::Starting && (member.is_busy.get() || !pod().has_begun.get());
+    if is_loading() {
+        until_time(clock::now_ns() + LOAD_TIMEOUT_NS, || !is_loading());
+    }
     let container = member.container.borrow().clone().filter(|_| member.phase() == pod::Phase::Running);
     container.ok_or_else(|| refusal(format!("`{}` does not run", member.name)))
 }

@@ -141,7 +141,7 @@ impl MemoryNode {
             Some(origin) if Some(origin.number) == covered => Base::Covered,
             Some(origin) => Base::Moved(system.path_of(origin), system.fingerprint(Some(origin.number))),
         };
-        let state = self.differs().then(|| State {
+        let state = (self.differs() && !self.read_only.get()).then(|| State {
             attributes,
             extended: self.extended.borrow().clone(),
             target: self.target().unwrap_or_default(),
@@ -196,7 +196,8 @@ pub fn describe(root: &Rc<dyn Node>, mut emit: impl FnMut(Record) -> Answer<()>)
     while let Some(current) = way.last_mut() {
         safepoint();
         let Some((name, node)) = current.next_entry() else {
-            for (name, number) in core::mem::take(&mut current.unmet) {
+            let is_writable = !current.directory.read_only.get();
+            for (name, number) in core::mem::take(&mut current.unmet).into_iter().filter(|_| is_writable) {
                 emit(Record::Name(name.into(), system.fingerprint(Some(number)), Target::Nothing))?;
             }
             way.pop();
@@ -206,7 +207,10 @@ pub fn describe(root: &Rc<dyn Node>, mut emit: impl FnMut(Record) -> Answer<()>)
             continue;
         };
         let covered = current.unmet.remove(&*name);
-        if node.image_number() == covered && !node.differs() && !node.is_loaded() {
+        let is_in_place = node.image_number() == covered;
+        // A read-only mount has the next image's files, whatever edits were carried in. Other mounts may be below it.
+        let is_hosts = node.read_only.get() && !(is_in_place && node.is_directory());
+        if is_hosts || is_in_place && !node.differs() && !node.is_loaded() {
             continue;
         }
         let target = match node.describe(covered) {
