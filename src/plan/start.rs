@@ -62,6 +62,9 @@ impl Planner<'_> {
             self.then(action);
         }
         self.start_in_order(&selection, &vms, (booted, &renewed), restart)?;
+        for action in local.edits.actions_after_starts() {
+            self.then(action);
+        }
         self.record_interrupted(|all| all.retain(|service| !selection.protected.contains(service)));
         self.then(OnProject::EndUpdate { is_whole: false });
         if !selection.in_docker.is_empty() {

@@ -120,9 +120,15 @@ pub struct Edits {
     pub directories: Vec<DirectoryEdits>,
     /// The services that `watch` has given other files than their images have. The user may have undone those edits.
     pub watched: Vec<String>,
+    /// The same for services that do not run. Their files can be reached only after their starts.
+    pub watched_at_rest: Vec<String>,
 }
 
 impl Edits {
+    pub(crate) fn actions_after_starts(&self) -> impl Iterator<Item = OnStorage> {
+        self.watched_at_rest.iter().cloned().map(OnStorage::Mirror)
+    }
+
     pub(crate) fn actions(&self) -> impl Iterator<Item = OnStorage> {
         let merges = self.directories.iter().cloned().map(OnStorage::Merge);
         merges.chain(self.watched.iter().cloned().map(OnStorage::Mirror))

@@ -90,6 +90,9 @@ pub fn up<'a>(
         true => up.defer_all()?,
         false => up.start_all()?,
     }
+    for action in wanted.edits.actions_after_starts().filter(|_| !options.skips_start) {
+        up.planner.then(action);
+    }
     up.planner.then(OnProject::StoreNotices);
     up.planner.then(InDocker::AwaitStandIns);
     if wanted.link.is_some() {

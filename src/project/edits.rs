@@ -16,6 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::Stack;
 use super::inventory::{Inventory, bases_of};
+use super::listing::State;
 use super::origin::{self, Directory};
 
 /// The file which says that a service may have other mounted files than its image.
@@ -35,7 +36,9 @@ pub(super) fn mounts<'a>(project: &'a Project, volume: &'a str) -> impl Iterator
 /// Adds the remedy to the refusal of a guest's kernel.
 pub(super) fn explain(vm: &str, error: anyhow::Error) -> anyhow::Error {
     match error.is::<OldKernel>() {
-        true => error.context(format!("`{vm}` needs a boot ({COMPOSE} stop, and then {COMPOSE} up -d)")),
+        true => {
+            error.context(format!("`{vm}` needs a boot on upgraded hosts ({COMPOSE} stop, and then {COMPOSE} up -d)"))
+        }
         false => error,
     }
 }
@@ -140,7 +143,10 @@ impl Stack<'_> {
     ) -> anyhow::Result<Edits> {
         let is_watched =
             |name: &String| !self.project.is_stored() && mark_of(self.project, name).is_ok_and(|it| it.exists());
-        let watched = services.iter().map(|service| service.name.clone()).filter(is_watched).collect();
+        let marked = Vec::from_iter(services.iter().map(|service| service.name.clone()).filter(is_watched));
+        let listed = if marked.is_empty() { Vec::new() } else { self.list_vms(&marked).await.unwrap_or_default() };
+        let runs = |name: &String| listed.iter().any(|it| it.service == *name && it.state == State::Running);
+        let (watched, watched_at_rest) = marked.into_iter().partition(runs);
         let (mut edits, directories) = (Vec::new(), Vec::from_iter(directories.filter(|it| !it.is_seed)));
         if !directories.is_empty() {
             let inventory = Inventory::take(self).await?;
@@ -148,7 +154,7 @@ impl Stack<'_> {
                 edits.extend(self.edits_in(&inventory, directory).await);
             }
         }
-        Ok(Edits { directories: edits, watched })
+        Ok(Edits { directories: edits, watched, watched_at_rest })
     }
 
     /// The edits for services that start with the settings that they have.

@@ -146,6 +146,16 @@ fn edits_outlast_restarts_and_boots_and_end_with_their_undoing() {
     edit(user, "echo 2 | tee conf kept");
     user.gets("compose up -d");
     assert_eq!(says(user, "web", "cat /conf"), "2");
+
+    // The same for a service that is stopped meanwhile.
+    edit(user, "echo 4 >conf; sleep 0.2");
+    let mut again = self::watch(user, &["--no-up"]);
+    again.signal(Signal::SIGINT);
+    again.ends().unwrap();
+    user.gets("compose stop");
+    edit(user, "echo 2 >conf");
+    user.gets("compose up -d");
+    assert_eq!(says(user, "web", "cat /conf"), "2");
 }
 
 #[test]
