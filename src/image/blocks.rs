@@ -16,9 +16,9 @@ use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::roots::{RootId, Roots};
-use super::scan::scan;
-use super::{cache, copy, digest, scratch};
+use super::roots::{RootId, Roots, hashes_of, is_image};
+use super::scan::{access, scan};
+use super::{cache, copy, scratch};
 
 const BLOCK: u64 = 4096;
 const HASH_BYTES: u64 = 8;
@@ -35,9 +35,6 @@ const ALWAYS_READ_BYTES: u64 = 256 << 20;
 /// The disk gets an image in pieces of this size, while the next ones are copied.
 const WRITE_BACK_BYTES: u64 = 16 << 20;
 
-/// The directory beside the images with their hashes, each under its image's name.
-const STORED: &str = ".blocks";
-
 /// The XXH3-64 of each block of an image, in little-endian order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hashes(pub Vec<u8>);
@@ -51,7 +48,7 @@ impl Hashes {
     /// Reads the first `bytes` of a file.
     pub fn of(file: &File, bytes: u64) -> io::Result<Self> {
         let mut hashes = Vec::new();
-        scan(file, 0..bytes, digest::access(), |piece| {
+        scan(file, 0..bytes, access(), |piece| {
             piece.chunks(BLOCK as usize).for_each(|block| hashes.extend_from_slice(&xxh3_64(block).to_le_bytes()));
         })?;
         Ok(Hashes(hashes))
@@ -60,13 +57,13 @@ impl Hashes {
     /// The hashes that were stored for the image at this path.
     pub fn stored(image: &Path, bytes: u64) -> Option<Self> {
         let (mut hashes, length) = (Vec::new(), Self::length(bytes));
-        File::open(stored_path(image)).ok()?.take(length + 1).read_to_end(&mut hashes).ok()?;
+        File::open(hashes_of(image)).ok()?.take(length + 1).read_to_end(&mut hashes).ok()?;
         (hashes.len() as u64 == length).then_some(Hashes(hashes))
     }
 
     /// Ignores errors, since the hashes can be computed again.
     fn store(&self, image: &Path) {
-        let path = stored_path(image);
+        let path = hashes_of(image);
         let write = |directory| {
             cache::create(directory)?;
             let mut file = scratch::create(directory, ".new-")?;
@@ -79,23 +76,6 @@ impl Hashes {
     fn list(&self) -> &[[u8; HASH_BYTES as usize]] {
         self.0.as_chunks().0
     }
-}
-
-fn stored_path(image: &Path) -> PathBuf {
-    image.with_file_name(STORED).join(image.file_name().unwrap_or_default())
-}
-
-/// Deletes the hashes of the images that a directory no longer has.
-pub(crate) fn forget_deleted(directory: &Path) {
-    for entry in fs::read_dir(directory.join(STORED)).into_iter().flatten().flatten() {
-        if is_image(&entry.path()) && !directory.join(entry.file_name()).exists() {
-            let _ = fs::remove_file(entry.path());
-        }
-    }
-}
-
-fn is_image(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension == "img")
 }
 
 /// Some blocks of an image: a bit for each, from the lowest bit of the first byte on.
@@ -265,7 +245,7 @@ impl Assembly {
             Err(error) => {
                 tracing::info!(%error, "cannot put an image together from the blocks of others");
                 // The next search computes them from what the files really have.
-                self.sources.iter().for_each(|(path, _)| _ = fs::remove_file(stored_path(path)));
+                self.sources.iter().for_each(|(path, _)| _ = fs::remove_file(hashes_of(path)));
                 Ok(false)
             }
         }

@@ -14,7 +14,7 @@ use rustix::fs::{XattrFlags, getxattr, setxattr};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::scan::{Access, scan};
+use super::scan::{Access, access, map_images, scan};
 use super::tree::naming;
 
 /// The size of the buffers in which images are compared.
@@ -38,11 +38,7 @@ static REMEMBERED: OnceLock<Mutex<Remembered>> = OnceLock::new();
 /// damage.
 pub fn tune_for_command() {
     REMEMBERED.get_or_init(Mutex::default);
-}
-
-/// How this process reads images that others may change.
-pub(crate) fn access() -> Access {
-    if REMEMBERED.get().is_some() { Access::Map } else { Access::Read }
+    map_images();
 }
 
 fn remembered() -> Option<MutexGuard<'static, Remembered>> {

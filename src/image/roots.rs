@@ -19,6 +19,8 @@ use super::tree::naming;
 
 /// The beginning of the names of images that are being written.
 const UNFINISHED: &str = ".received-";
+/// The directory beside the images with the hashes of their blocks, each under its image's name.
+const HASHES: &str = ".blocks";
 
 /// The identity by which a machine knows its root image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -59,6 +61,15 @@ impl fmt::Display for RootId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.digest)
     }
+}
+
+/// The file with the hashes of an image's blocks.
+pub(crate) fn hashes_of(image: &Path) -> PathBuf {
+    image.with_file_name(HASHES).join(image.file_name().unwrap_or_default())
+}
+
+pub(crate) fn is_image(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "img")
 }
 
 fn invalid(text: String) -> io::Error {
@@ -114,7 +125,16 @@ impl Roots {
     /// Deletes images that are not `needed`, as far as the [cache](super::cache) would.
     pub fn tidy(&self, needed: &BTreeSet<RootId>) {
         super::cache::tidy(&self.directory, |path| needed.iter().any(|id| self.path(*id) == path));
-        super::blocks::forget_deleted(&self.directory);
+        self.delete_stale_hashes();
+    }
+
+    /// Deletes the hashes of the images that are no longer here.
+    fn delete_stale_hashes(&self) {
+        for entry in fs::read_dir(self.directory.join(HASHES)).into_iter().flatten().flatten() {
+            if is_image(&entry.path()) && !self.directory.join(entry.file_name()).exists() {
+                let _ = fs::remove_file(entry.path());
+            }
+        }
     }
 
     /// An empty [scratch](super::scratch) file for [`add`](Self::add).
@@ -122,7 +142,7 @@ impl Roots {
         let begin = || {
             // Images may contain secrets.
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
-            super::blocks::forget_deleted(&self.directory);
+            self.delete_stale_hashes();
             super::scratch::create(&self.directory, UNFINISHED)
         };
         begin().map_err(|error| naming(&self.directory, error))

@@ -5,6 +5,8 @@ use std::io;
 use std::num::NonZero;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use nix::libc;
 use nix::sys::mman::{MapFlags, ProtFlags, mmap, munmap};
@@ -22,6 +24,18 @@ pub(crate) enum Access {
     Read,
     /// Whoever truncates the file meanwhile kills this process. So a daemon maps only its own temporary files.
     Map,
+}
+
+static MAPS_IMAGES: AtomicBool = AtomicBool::new(false);
+
+/// Makes [`access`] return [`Access::Map`].
+pub(crate) fn map_images() {
+    MAPS_IMAGES.store(true, Relaxed);
+}
+
+/// How this process reads images that others may change.
+pub(crate) fn access() -> Access {
+    if MAPS_IMAGES.load(Relaxed) { Access::Map } else { Access::Read }
 }
 
 /// Calls `visit` with the pieces of a part of a file, in their order. All but the last have whole pages.

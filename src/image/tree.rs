@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub use super::extended::Extended;
-use super::scan::{Access, scan};
+use super::scan::{Access, access, scan};
 
 /// The number of a node in its [`Tree`].
 pub type NodeId = usize;
@@ -64,7 +64,7 @@ impl Data {
                 File::open(path).and_then(read).map_err(|error| naming(path, error))
             }
             Data::Part { file, offset, length } => {
-                scan(file, *offset..offset + length, super::digest::access(), visit).map(|()| *length)
+                scan(file, *offset..offset + length, access(), visit).map(|()| *length)
             }
         }
     }
