@@ -15,7 +15,7 @@ use lockstep_transport::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use super::client::{FilesError, answer};
+use super::answers::{FilesError, answer};
 use super::{Answer, PIECE_BYTES, TIMEOUT, blocking, receive_file, send, send_file};
 
 /// The time between two [`Answer::Working`].

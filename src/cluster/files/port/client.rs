@@ -8,58 +8,24 @@ use std::time::Duration;
 use lockstep_image::blocks::{Hashes, MOST_BYTES};
 use lockstep_image::roots::{RootId, Roots};
 use lockstep_store::space::usage::FileSystemUsage;
-use lockstep_store::wire;
 use lockstep_transport::{Service, Stream};
 use tokio::sync::OnceCell;
-use tokio::time::timeout;
 
+use super::answers::{FilesError, answer};
 use super::{
-    Answer, Directory, Listed, Request, TIMEOUT, UNKNOWN_REQUEST, blocking, blocks, image_name, is_name, receive_file,
-    send, send_file,
+    Answer, Directory, Listed, Request, UNKNOWN_REQUEST, blocking, blocks, image_name, is_name, receive_file, send,
+    send_file,
 };
 use crate::local_system::report::HostReport;
 
 /// How long an agent may take to accept a connection. A host that is down does not refuse it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a request to an agent has failed.
-#[derive(Debug, thiserror::Error)]
-pub enum FilesError {
-    /// The agent has no such file.
-    #[error("the agent has no such file")]
-    Missing,
-    /// The agent refuses, for this reason.
-    #[error("the agent refuses: {0}")]
-    Refused(String),
-    /// The answer does not fit the request.
-    #[error("the answer is not that of an agent")]
-    NoAgent,
-    /// The connection or the local file has failed.
-    #[error(transparent)]
-    Io(#[from] io::Error),
-}
-
 async fn ask(address: &str, request: Request) -> Result<(Stream, Answer), FilesError> {
     let mut stream = lockstep_transport::connect(address, Service::Control, CONNECT_TIMEOUT).await?;
     send(&mut stream, &request).await?;
     let answer = answer(&mut stream).await?;
     Ok((stream, answer))
-}
-
-pub(super) async fn answer(stream: &mut Stream) -> Result<Answer, FilesError> {
-    let read = loop {
-        match timeout(TIMEOUT, wire::read(stream)).await.map_err(io::Error::from)? {
-            Ok((Answer::Working, _)) => {}
-            read => break read,
-        }
-    };
-    match read {
-        Ok((Answer::Refused(why), _)) => Err(FilesError::Refused(why)),
-        Ok((Answer::Missing, _)) => Err(FilesError::Missing),
-        Ok((answer, _)) => Ok(answer),
-        Err(wire::FrameError::Connection(error)) => Err(error.into()),
-        Err(_) => Err(FilesError::NoAgent),
-    }
 }
 
 /// The files in a directory of the agent at `address`, by name. Their names are safe to use in a local directory.

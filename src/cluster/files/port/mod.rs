@@ -4,6 +4,7 @@
 //! A connection carries one request and its answer, each a frame of [`lockstep_store::wire`]. The bytes of a file
 //! follow without frames. New variants of the messages go to their ends: an agent refuses those that it does not know.
 
+mod answers;
 mod blocks;
 mod client;
 mod server;
@@ -12,7 +13,8 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-pub use client::{FilesError, Outgoing, fetch, fetch_image, has_file, list, put, put_image, report, usage};
+pub use answers::FilesError;
+pub use client::{Outgoing, fetch, fetch_image, has_file, list, put, put_image, report, usage};
 use lockstep_arbiter::names::escape;
 use serde::{Deserialize, Serialize};
 pub use server::{DEFAULT_PORT, Server};
