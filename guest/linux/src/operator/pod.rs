@@ -36,10 +36,7 @@ use crate::memory::{images, user};
 use crate::process::Process;
 use crate::sched::{self, WaitQueue};
 use crate::tty::line;
-use crate::{clock, signal};
-
-/// How long a request waits for a container that is starting.
-const LOAD_TIMEOUT_NS: u64 = 30_000_000_000;
+use crate::{clock, net, signal};
 
 struct Pod {
     members: RefCell<Vec<Rc<Member>>>,
@@ -47,8 +44,6 @@ struct Pod {
     changed: WaitQueue,
     /// The standard streams of a sole member.
     console: [Option<Rc<Open>>; 3],
-    /// Whether the supervisors have had their first turn.
-    has_begun: Cell<bool>,
     /// Whether the power button was pressed.
     shuts_down: Cell<bool>,
     /// Whether the members are no longer those of the boot.
@@ -76,9 +71,8 @@ pub fn init(containers: Vec<Settings>, console: [Option<Rc<Open>>; 3]) {
         let is_wanted = settings.first("started").is_some();
         Member::new(Definition { settings, image: images::of_boot() }, is_wanted)
     };
-    let (members, (has_begun, shuts_down, is_replaced)) =
-        (Vec::from_iter(containers.into_iter().map(member)), Default::default());
-    let pod = Pod { members: members.into(), changed: WaitQueue::new(), console, has_begun, shuts_down, is_replaced };
+    let (members, (shuts_down, is_replaced)) = (Vec::from_iter(containers.into_iter().map(member)), Default::default());
+    let pod = Pod { members: members.into(), changed: WaitQueue::new(), console, shuts_down, is_replaced };
     *POD.borrow_mut() = Some(alloc::boxed::Box::leak(pod.into()));
 }
 
@@ -87,9 +81,6 @@ pub fn init(containers: Vec<Settings>, console: [Option<Rc<Open>>; 3]) {
 pub fn run() -> u8 {
     layer::delete_others(&Vec::from_iter(members().iter().map(|member| member.name.clone())));
     members().into_iter().for_each(supervisor::spawn);
-    sched::yield_now();
-    pod().has_begun.set(true);
-    pod().changed.wake();
     let sole = members().into_iter().find(|member| member.is_sole());
     until(|| match &sole {
         Some(sole) => sole.is_at_rest(),
@@ -158,18 +149,23 @@ pub(super) fn definition(name: Option<&[u8]>) -> Result<Definition, Failure> {
     member(name).map(|member| member.definition())
 }
 
+/// Whether that container is about to run. A command waits for its layer and its program, but not for a lease or another
+/// container.
+pub(super) fn is_loading(name: Option<&[u8]>) -> bool {
+    member(name).is_ok_and(|member| {
+        let awaits_lease = net::awaits_lease() && member.container.borrow().is_some();
+        member.phase() == pod::Phase::Starting && (member.is_sole() || member.is_busy.get()) && !awaits_lease
+    })
+}
+
 /// That container, if it runs.
 pub(super) fn running(name: Option<&[u8]>) -> Result<Rc<Container>, Failure> {
     if name.is_none() && !exists() {
         return Ok(machine());
     }
     let member = member(name)?;
-    // The host reports a boot before the layers are loaded.
-    let is_loading = || member.phase() == pod::Phase::Starting && (member.is_busy.get() || !pod().has_begun.get());
-    if is_loading() {
-        until_time(clock::now_ns() + LOAD_TIMEOUT_NS, || !is_loading());
-    }
-    let container = member.container.borrow().clone().filter(|_| member.phase() == pod::Phase::Running);
+    let runs = member.phase() == pod::Phase::Running || (member.is_sole() && net::awaits_lease());
+    let container = member.container.borrow().clone().filter(|_| runs);
     container.ok_or_else(|| refusal(format!("`{}` does not run", member.name)))
 }
 

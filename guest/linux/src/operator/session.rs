@@ -103,6 +103,7 @@ impl Server {
 }
 
 /// What a client has asked for: see [`field`].
+#[derive(Default)]
 struct Fields(Vec<u8>);
 
 impl Fields {
@@ -268,7 +269,7 @@ struct Session {
     sent: Window,
     silent_ns: u64,
     patience_ns: u64,
-    setup: Vec<u8>,
+    setup: Fields,
     ends: Rc<Ends>,
     process: Option<Rc<Process>>,
     /// The exit status, and for how long it has been known.
@@ -351,7 +352,8 @@ impl Session {
         let Some((kind, payload)) = self.received.messages.front() else { return false };
         let has_started = self.process.is_some() || self.status.is_some();
         match kind {
-            Kind::Setup if !has_started && self.setup.len() <= SETUP_MAX => self.setup.extend(payload),
+            Kind::Setup if !has_started && self.setup.0.len() <= SETUP_MAX => self.setup.0.extend(payload),
+            Kind::Start if !has_started && pod::is_loading(self.setup.first(field::CONTAINER)) => return false,
             Kind::Start if !has_started => self.start(),
             Kind::Input | Kind::End if !self.ends.are_open.get() && self.status.is_none() => return false,
             Kind::Input => {
@@ -373,7 +375,7 @@ impl Session {
     }
 
     fn start(&mut self) {
-        match self.ends.clone().spawn(Fields(core::mem::take(&mut self.setup))) {
+        match self.ends.clone().spawn(core::mem::take(&mut self.setup)) {
             Ok(process) => self.process = Some(process),
             Err(failure) => self.status = Some((self.ends.fail(failure), 0)),
         }
