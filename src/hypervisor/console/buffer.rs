@@ -327,8 +327,11 @@ impl ConsoleBuffer {
         let has = |setting| boot.command_line.split(' ').take_while(|word| *word != "--").any(|word| word == setting);
         let mut inner = self.lock();
         (inner.takes_eof, inner.takes_exec) = (has("eof=1"), has("exec=1"));
-        inner.container_names = super::archive::containers(&boot.command_line);
-        let mut own = boot.command_line.split(' ').take_while(|word| !["--", "container"].contains(word));
+        // A sole container's output and health are the machine's.
+        let is_sole = has("sole=1");
+        inner.container_names = if is_sole { Vec::new() } else { super::archive::containers(&boot.command_line) };
+        let mut own =
+            boot.command_line.split(' ').take_while(|word| *word != "--" && (is_sole || *word != "container"));
         inner.has_health_check = own.any(|word| word.starts_with("health_times="));
         inner.is_stock = stock::is_stock(boot);
         inner.kernel = Some(Kernel::of(&boot.image));
@@ -359,8 +362,13 @@ impl ConsoleBuffer {
         self.lock().stored_at_ns = Some(u64::MAX);
     }
 
+    /// The containers whose lines have labels.
     pub(super) fn container_names(&self) -> Vec<String> {
-        self.lock().container_names.clone()
+        let inner = self.lock();
+        match inner.services.has_replaced && !inner.container_names.is_empty() {
+            true => inner.services.now.iter().map(|service| service.name.clone()).collect(),
+            false => inner.container_names.clone(),
+        }
     }
 
     /// The files end at this boot and position. A pod waits for them, or one container's flood could push the lines of

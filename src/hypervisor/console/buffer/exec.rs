@@ -104,7 +104,7 @@ impl ConsoleBuffer {
     /// program, and until then, the guest must not pass for one without a check.
     pub fn health(&self) -> Option<Health> {
         let inner = self.lock();
-        inner.health.or(inner.has_health_check.then_some(Health::Starting))
+        inner.health.or((inner.has_health_check && !inner.services.has_replaced).then_some(Health::Starting))
     }
 
     pub(crate) fn with_services<T>(&self, with: impl FnOnce(&mut Services) -> T) -> T {
