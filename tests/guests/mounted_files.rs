@@ -129,6 +129,6 @@ fn a_guest_of_release_0_8_runs_on_and_then_keeps_what_it_has_written() {
         assert_eq!(says(user, "app", "cat /db /db-wal; echo more >>/db; sync"), "seed row commit", "{commands:?}");
         assert_eq!(user.gets("compose up -d"), ("shop-app: nothing changes\n".into(), String::new()));
         user.gets("compose restart");
-        assert_eq!(says(user, "app", "cat /db*"), "seed row more");
+        assert_eq!(says(user, "app", "cat /db*"), "seed row more commit");
     }
 }

@@ -74,7 +74,7 @@ fn check_converged(world: &World, project: &Project, command: &Command) -> anyho
 /// Returns how many interruptions it has tried.
 fn simulate(seed: u64, skips: fn(&Action) -> bool) -> anyhow::Result<usize> {
     let (mut random, mut world, mut interruptions) = (Random(seed), World::new(1 << 20), 0);
-    world.replaces_containers = seed % 4 != 0;
+    world.replaces_containers = !seed.is_multiple_of(4);
     let mut files = Files::random(&mut random);
     let mut command = Command::Up(Up::default());
     if random.one_in(2) {
