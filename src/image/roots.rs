@@ -163,19 +163,12 @@ impl Roots {
         File::open(&self.directory)?.sync_all().map(|()| id)
     }
 
-    /// Adds an image that can be made again, without waiting for the disk. If the power fails before a
-    /// [flush](Self::flush_in_background) has ended, the image may be damaged.
+    /// Adds an image that can be made again, without waiting for the disk. A power failure may damage it, and whoever uses
+    /// an image checks its digest.
     #[cfg(feature = "registry")]
     pub(crate) fn add_unflushed(&self, file: NamedTempFile) -> io::Result<RootId> {
         let id = RootId::of_new(&file)?;
         self.name(file, id).map(|()| id)
-    }
-
-    /// Ignores errors: whoever uses an image checks its digest.
-    #[cfg(feature = "registry")]
-    pub(crate) fn flush_in_background(&self, id: RootId) {
-        let path = self.path(id);
-        let _ = std::thread::Builder::new().spawn(move || File::open(path)?.sync_all());
     }
 
     /// Gives a new file the name of its digest, unless that image is here.

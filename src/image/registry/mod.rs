@@ -103,10 +103,7 @@ fn pull_from(endpoint: Endpoint, store: &Store, name: &Reference, report: Report
         }
     };
     let pulled = Pulled { name: name.to_string(), digest, blobs, root };
-    store.add(&pulled)?;
-    // This comes last, because the flush of the name would wait for it.
-    store.roots().flush_in_background(root);
-    Ok(pulled)
+    store.add(&pulled).map(|()| pulled)
 }
 
 /// The digest that a name stands for, and the configuration and the layers of its image for the guest.

@@ -155,9 +155,9 @@ impl Member {
             say(&format!("`{}` and `{other}` share a VM, and both want port {port}", self.name));
         }
         // A container's volumes are durable after its end, as after that of a machine. That of a sole one follows at once.
-        if (!is_sole || self.is_wanted.get())
-            && let Err(error) = fs::volume::sync()
-        {
+        // A successor shares the cache, and its clients must not wait for the disk.
+        let needs_sync = if self.is_wanted.get() { !self.is_superseded.get() } else { !is_sole };
+        if needs_sync && let Err(error) = fs::volume::sync() {
             say(&format!("cannot write the volumes: {}", errno::name(error)));
         }
         self.container.take();
