@@ -1,7 +1,7 @@
 //! Opens the root images that are attached to a running guest, before its machine needs them.
 //!
 //! Opening an image reads all of it. So that happens on another thread, and on both hosts at once. The primary's
-//! [driver](super::primary) logs the attachment only afterwards.
+//! driver logs the attachment only afterwards.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

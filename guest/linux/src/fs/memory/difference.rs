@@ -23,6 +23,7 @@ const NO_FILE: Fingerprint = 0;
 const ANY_DIRECTORY: Fingerprint = 1;
 
 /// A step through the tree. The first one is about the root.
+#[expect(clippy::large_enum_variant, reason = "records are handled one at a time")]
 pub enum Record {
     /// A name in the current directory, and what the image has there. If it gets a directory, that becomes current.
     Name(Vec<u8>, Fingerprint, Target),
