@@ -114,7 +114,7 @@ fn services_share_a_file_only_in_one_vm_and_never_start_on_a_stale_copy() {
 fn a_guest_of_release_0_8_runs_on_and_then_keeps_what_it_has_written() {
     let project = project("");
     let user = &project.0;
-    for (name, commands) in [("a", &["up -d --force-recreate"][..]), ("b", &["restart"]), ("c", &["down", "up -d"])] {
+    for (name, commands) in [("a", &["up -d --force-recreate"][..]), ("b", &["down", "up -d"])] {
         user.write(name, "seed\n");
         // As release 0.8 has created it.
         define(user, &[&format!("app: volumes: ['./{name}:/db:ro']")]);

@@ -12,6 +12,7 @@ x-service: &service {image: "busybox:1", command: sleep 1d, mem_limit: 272m, sto
 services:
   plain: {<<: *service, volumes: ["one:/srv/data", "sized:/sized", "./setting:/setting:ro", "./kept:/kept"]}
   pod: {<<: *service, volumes: ["two:/srv/data", "two:/again"]}
+  restarted: {<<: *service, volumes: ["./db:/db"]}
 volumes:
   one: {x-lockstep: {from: ./seed}}
   two: {x-lockstep: {from: ./seed}}
@@ -30,12 +31,13 @@ fn services_keep_their_images_and_their_volumes_grow_without_a_boot() {
     let compose = |words: &str| computers.run("a", &format!("cd /srv; lockstep compose {words} 2>/mnt/said"));
     computers.run(
         "a",
-        &format!("cd /srv; mkdir seed; echo first | tee setting kept >seed/file; echo '{PROJECT}' >compose.yaml"),
+        &format!("cd /srv; mkdir seed; echo first | tee setting kept db >seed/file; echo '{PROJECT}' >compose.yaml"),
     );
     compose("up -d");
     compose(
         "exec plain sh -c 'touch /tmp/boot; echo old >>/kept; fallocate -l 9G /sized/a; fallocate -l 9G /srv/data/a'",
     );
+    compose("exec restarted sh -c 'echo row >>/db'");
 
     let is_whole = || computers.start("a", "lockstep cluster status --check").ends().ok();
     for host in ["a", "b", "c"] {
@@ -53,14 +55,21 @@ fn services_keep_their_images_and_their_volumes_grow_without_a_boot() {
 
     for change in ["true", "echo second >seed/file", "rm -r seed"] {
         computers.run("a", &format!("cd /srv; {change}"));
-        assert_eq!(compose("up -d").matches("nothing changes").count(), 2, "{change}");
+        assert_eq!(compose("up -d").matches("nothing changes").count(), 3, "{change}");
     }
     // The cluster has got the files, and another host needs neither them nor the registry.
-    assert_eq!(computers.run("b", "lockstep compose -p shop up -d").matches("nothing changes").count(), 2);
+    assert_eq!(computers.run("b", "lockstep compose -p shop up -d").matches("nothing changes").count(), 3);
     compose("exec plain test -e /tmp/boot");
     computers.run("a", "echo second >/srv/setting");
     compose("up -d --force-recreate pod");
     compose("up -d");
     assert_eq!(compose("exec plain cat /setting /srv/data/file /kept"), "second\nfirst\nfirst\nold\n");
     assert_eq!(compose("exec pod cat /again/file"), "first\n");
+
+    // The first restart is a boot, which saves the mounted file. The second replaces only the container.
+    compose("restart restarted");
+    let boot = compose("exec restarted sh -c 'echo more >>/db; cat /proc/sys/kernel/random/boot_id'");
+    compose("restart restarted");
+    assert_eq!(compose("exec restarted cat /db /proc/sys/kernel/random/boot_id"), format!("first\nrow\nmore\n{boot}"));
+    assert_eq!(compose("up -d").matches("nothing changes").count(), 3);
 }
