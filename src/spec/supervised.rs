@@ -192,8 +192,8 @@ mod tests {
     use super::*;
     use crate::options::Options;
 
-    const SOLE: &str = "--compose-service p/a --instance 1 --volume v:/v --volume /one:/etc/f:ro --env A=1";
-    const POD: &str = "--compose-service p/a --volume v:/v --volume w:/w --env a/A=1 --env b/B=1 --pod=a:instance=1 \
+    const SOLE: &str = "--compose-service=p/a --instance=1 --volume v:/v --volume /one:/etc/f:ro --env A=1";
+    const POD: &str = "--compose-service=p/a --volume v:/v --volume w:/w --env a/A=1 --env b/B=1 --pod=a:instance=1 \
                        --pod=b:instance=2 --pod=b:after=started:a";
 
     fn spec(words: &str) -> VmSpec {
@@ -207,7 +207,7 @@ mod tests {
             (SOLE, "/one", "/two", ""),
             (SOLE, "/etc/f", "/etc/g", "a"),
             (SOLE, "A=1", "A=2", "a"),
-            (SOLE, "A=1", "A=1 --sole-restart always", ""),
+            (SOLE, "A=1", "A=1 --sole-restart=always", ""),
             (POD, "b/B=1", "b/B=2", "b"),
             (POD, "started:a", "healthy:a", ""),
         ] {
@@ -224,17 +224,17 @@ mod tests {
         for (wanted, reason) in [
             (VmSpec { memory_mib: 400, ..running.clone() }, "memory"),
             (spec(&SOLE.replace("v:/v", "w:/v")), "volumes"),
-            (spec(&format!("{SOLE} --sysctl net.core.somaxconn=9")), "sysctls"),
+            (spec(&format!("{SOLE} --sysctl=net.core.somaxconn=9")), "sysctls"),
             (spec(POD), "shared VM"),
         ] {
             assert!(running.boot_reason(&wanted).unwrap().contains(reason), "{reason}");
         }
-        assert!(spec(&SOLE.replace("--instance 1", "")).boot_reason(&running).unwrap().contains("earlier release"));
+        assert!(spec(&SOLE.replace("--instance=1", "")).boot_reason(&running).unwrap().contains("earlier release"));
     }
 
     #[test]
     fn a_pod_keeps_the_room_of_a_service_that_leaves() {
-        let smaller = VmSpec { memory_mib: 300, ..spec("--compose-service p/a --volume v:/v --pod=a:instance=1") };
+        let smaller = VmSpec { memory_mib: 300, ..spec("--compose-service=p/a --volume v:/v --pod=a:instance=1") };
         assert_eq!(spec(POD).boot_reason(&spec(POD).accommodating(&smaller).unwrap()), None);
         assert_eq!(smaller.accommodating(&spec(POD)), None);
     }
