@@ -102,12 +102,9 @@ impl Managed {
         Ok(managed)
     }
 
-    /// The current state of the cluster.
+    /// The current state of the cluster. The loss of one arbiter is no error.
     pub fn view(&self) -> anyhow::Result<Arc<View>> {
-        match &*self.following.views().borrow() {
-            Ok(seen) => Ok(seen.view.clone()),
-            Err(error) => bail!("{error}"),
-        }
+        self.following.recent().map_err(|error| anyhow::anyhow!("{error}"))
     }
 
     /// Waits until the state includes everything that was written before this call.

@@ -11,6 +11,7 @@ mod etcd_keys;
 mod full_disk;
 mod kinds;
 mod lost_answers;
+mod lost_session;
 mod server_limits;
 mod slow_server;
 mod zookeeper;

@@ -8,10 +8,10 @@
 //! follow their neighbours. So changes are gathered for a time that grows with it too.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use lockstep_arbiter::ensemble::{PATIENCE, Server};
+use lockstep_arbiter::ensemble::{ELECTION, PATIENCE, Server};
 use lockstep_arbiter::zookeeper::{ServerSession, Session, Sessions};
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_os::task;
@@ -86,9 +86,13 @@ pub struct Seen {
 /// The current view, or why there is none.
 pub type ViewResult = Result<Seen, Arc<ClusterError>>;
 
+/// The last view of a session that was lost, and when that happened.
+type Lapsed = Arc<Mutex<Option<(Arc<View>, Instant)>>>;
+
 /// Follows a cluster until it is dropped.
 pub struct Following {
     views: watch::Receiver<ViewResult>,
+    lapsed: Lapsed,
     renew: Arc<Notify>,
     task: JoinHandle<()>,
 }
@@ -114,14 +118,23 @@ impl Following {
 
     fn with(sessions: Arc<Sessions>, policy: Policy) -> Self {
         let (sender, views) = watch::channel::<ViewResult>(Err(Arc::new(sessions.no_answer().into())));
-        let renew = Arc::new(Notify::new());
-        let task = sessions.handle().clone().spawn(task::any(follow(sessions, sender, renew.clone(), policy)));
-        Following { views, renew, task }
+        let (renew, lapsed, handle) = (Arc::new(Notify::new()), Lapsed::default(), sessions.handle().clone());
+        let task = handle.spawn(task::any(follow(sessions, sender, lapsed.clone(), renew.clone(), policy)));
+        Following { views, lapsed, renew, task }
     }
 
     /// The current view; the receiver sees later ones too.
     pub fn views(&self) -> watch::Receiver<ViewResult> {
         self.views.clone()
+    }
+
+    /// The current view. After the loss of a server it is the last one, for as long as an election may take.
+    pub fn recent(&self) -> Result<Arc<View>, Arc<ClusterError>> {
+        let current = self.views.borrow().clone();
+        current.map(|seen| seen.view).or_else(|error| {
+            let lapsed = self.lapsed.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            lapsed.filter(|(_, since)| since.elapsed() < ELECTION).map(|(view, _)| view).ok_or(error)
+        })
     }
 
     /// Requests a full read that includes everything written before this call.
@@ -164,13 +177,25 @@ impl Pace {
     }
 }
 
-async fn follow(sessions: Arc<Sessions>, sender: watch::Sender<ViewResult>, renew: Arc<Notify>, policy: Policy) {
+async fn follow(
+    sessions: Arc<Sessions>,
+    sender: watch::Sender<ViewResult>,
+    lapsed: Lapsed,
+    renew: Arc<Notify>,
+    policy: Policy,
+) {
     let (pace, mut but, mut pause) = (policy.pace, None, PAUSE);
+    let fail = |error: ClusterError| {
+        if let Ok(seen) = &*sender.borrow() {
+            *lapsed.lock().unwrap_or_else(PoisonError::into_inner) = Some((seen.view.clone(), Instant::now()));
+        }
+        let _ = sender.send(Err(Arc::new(error)));
+    };
     loop {
         let (link, session) = match timeout(PATIENCE, pace.session(&sessions, but.as_deref())).await {
             Ok(found) => found,
             Err(_) => {
-                let _ = sender.send(Err(Arc::new(sessions.no_answer().into())));
+                fail(sessions.no_answer().into());
                 continue;
             }
         };
@@ -184,7 +209,7 @@ async fn follow(sessions: Arc<Sessions>, sender: watch::Sender<ViewResult>, rene
             }
         };
         tracing::debug!(server = link.address(), ?ended, "the cluster is followed through another server");
-        let _ = sender.send(Err(Arc::new(ended.unwrap_or_else(|| sessions.no_answer().into()))));
+        fail(ended.unwrap_or_else(|| sessions.no_answer().into()));
         but = Some(link.address().to_owned());
         pause = if began.elapsed() > READ_EVERY { PAUSE } else { policy.max_pause.min(2 * pause) };
         sleep(pause).await;
