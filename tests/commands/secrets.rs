@@ -15,7 +15,10 @@ const SECRET: &str = "hush-";
 const PUBLIC: &str = "volume tmpfs file-access workdir user stop-signal hostname health-interval health-timeout
     health-start-period health-start-interval health-retries strace compose-service kernel initrd cpus ulimit sysctl
     shm-size writable-file extra-host search-domain pod-started host-gateway docker-socket forward-dns address
-    open-port kept-file";
+    open-port kept-file sole-restart";
+
+/// The options whose values lockstep computes. With a digest of a weak secret, one could guess that.
+const DIGESTS: [&str; 3] = ["instance", "image-digest", "files-digest"];
 
 /// A service with a VM of its own, and a pod.
 const PROJECT: &str = r#"
@@ -118,8 +121,9 @@ fn no_listing_route_log_or_notification_has_a_secret() {
     run("lockstep protect typo --backups 0 -m 272 busybox:1 -- 'server --password hush-typo'");
 
     let details = computers.run("a", "lockstep inspect vm shop-alone shop-pod");
-    let public = Vec::from_iter(PUBLIC.split_whitespace());
-    for setting in Options::default().settings().into_iter().filter(|it| !public.contains(&it.name)) {
+    let digests = DIGESTS.map(|name| &details.split_once(&format!("{name}=")).expect(name).1[..16]);
+    let unplanted = Vec::from_iter(PUBLIC.split_whitespace().chain(DIGESTS));
+    for setting in Options::default().settings().into_iter().filter(|it| !unplanted.contains(&it.name)) {
         let (name, is_flag) = (setting.name, setting.field.add(None).is_ok());
         let has_secret = |line: &str| line.contains(&format!("\"--{name}=")) && line.contains(SECRET);
         let is_planted = details.lines().any(has_secret) || (name == "env" && details.contains("\"A=***\""));
@@ -155,7 +159,8 @@ fn no_listing_route_log_or_notification_has_a_secret() {
         let around = |(at, _): (usize, &str)| {
             &text[text.floor_char_boundary(at.saturating_sub(100))..text.ceil_char_boundary(at + 30)]
         };
-        leaks.extend(text.match_indices(SECRET).map(around).map(|it| format!("{place}: {it}")));
+        let found = [SECRET].into_iter().chain(digests).flat_map(|secret| text.match_indices(secret));
+        leaks.extend(found.map(around).map(|it| format!("{place}: {it}")));
     }
     assert!(leaks.is_empty(), "{leaks:#?}");
 
