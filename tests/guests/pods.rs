@@ -122,12 +122,12 @@ fn a_vm_that_boots_without_compose_starts_what_was_started_in_order() {
         format!("  {name}: {{<<: *small, command: sh -c '{script}', volumes: ['log:/v'], {more}}}\n")
     };
     let after = |other: &str, condition: &str| format!("depends_on: {{{other}: {{condition: service_{condition}}}}}");
-    let check = "healthcheck: {test: test -e /ready, interval: 200ms, retries: 999}, ";
+    let check = "healthcheck: {test: test -e /dev/shm/ready, interval: 200ms, retries: 999}, ";
     let all = [
         service("job", "sleep 0.5; echo job >>/v/log", ""),
         service(
             "db",
-            "echo db >>/v/log; sleep 0.5; echo ready | tee /ready >>/v/log; sleep 999",
+            "echo db >>/v/log; sleep 0.5; echo ready | tee /dev/shm/ready >>/v/log; sleep 999",
             &(check.to_owned() + &after("job", "completed_successfully")),
         ),
         service("app", "echo app >>/v/log; sync; sleep 999", &after("db", "healthy")),
