@@ -212,9 +212,7 @@ fn up_exits_with_the_status_of_a_service() {
     let waits =
         "test: command: sh -c 'until test -e /v/up; do sleep 1; done; exit 5', restart: always, volumes: [v:/v]";
     assert_eq!(up(&[&format!("db: {traps}"), waits], "--exit-code-from db").0, (9, "exited exited".into()));
-    // A stop without grace sends the stop signal too, so only a program that ignores it is sure to be killed.
-    let deaf = "db: command: [sh, -c, 'trap \"\" TERM; sleep 999']";
-    let named = [deaf, "test: command: sh -c 'sleep 3; exit 5', depends_on: [db]"];
+    let named = ["db: user: app", "test: command: sh -c 'sleep 3; exit 5', depends_on: [db]"];
     assert_eq!(up(&named, "--abort-on-container-exit test").0, (5, "running exited".into()));
     assert_eq!(up(&named, "--exit-code-from db").0, (137, "exited exited".into()));
     for words in ["-d --exit-code-from db", "--exit-code-from missing"] {
