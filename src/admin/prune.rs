@@ -12,6 +12,7 @@ use lockstep_cluster::files::space::ImagesOfLogs;
 use lockstep_cluster::records::attached_images;
 use lockstep_cluster::state::reader;
 use lockstep_hypervisor::keeper::directory as recordings;
+use lockstep_image::delta::links;
 use lockstep_image::roots::RootId;
 use lockstep_image::store::{Pulled, Store};
 use lockstep_machine::log::file::LogReader;
@@ -27,7 +28,7 @@ pub struct Pruned {
     pub kept: Vec<(Pulled, String)>,
     /// The others.
     pub removed: Vec<Pulled>,
-    /// The size of the deleted files.
+    /// The space that is freed.
     pub bytes: u64,
 }
 
@@ -153,7 +154,7 @@ pub async fn prune(arbiters: &[ArbiterUri], is_dry_run: bool) -> anyhow::Result<
     needed.extend(needs.roots.keys().map(|root| roots.path(*root)));
     let mut files = exclusive.garbage(&pruned.removed)?;
     files.retain(|path| !needed.contains(path));
-    pruned.bytes = files.iter().filter_map(|path| fs::metadata(path).ok()).map(|file| file.len()).sum();
+    pruned.bytes = links::freed_by(&files);
     if !is_dry_run {
         exclusive.remove(&pruned.removed, &files)?;
     }

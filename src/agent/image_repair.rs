@@ -1,6 +1,7 @@
 //! Finds the damaged root images in an agent's directory, and repairs them from other copies.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -8,6 +9,7 @@ use std::time::Duration;
 use anyhow::Context;
 use lockstep_cluster::files::images;
 use lockstep_image::cache;
+use lockstep_image::delta::DeltaFile;
 use lockstep_image::roots::{RootId, Roots};
 use lockstep_machine::machine::root_index;
 use lockstep_store::uncached::UncachedFile;
@@ -81,14 +83,26 @@ impl CheckedRoots {
             sleep((started.elapsed() / 4).clamp(SHORTEST_REST, LONGEST_REST)).await;
             let ids = &*needed.borrow() - &self.damaged();
             for id in ids {
-                let path = self.roots.path(id);
-                // It may not have arrived yet, or be a file of `--root`.
-                let Ok(Ok(file)) = spawn_blocking(move || UncachedFile::open(&path)).await else { continue };
-                let hash = file.hash_slowly(id.bytes).await;
-                if !hash.is_ok_and(|hash| hash.is_none_or(|hash| hash.digest128() == id.digest)) {
+                if matches!(has_digest_on_disk(self.roots.path(id), id).await, Ok(Some(false)) | Err(_)) {
                     self.note_damage(id);
                 }
             }
         }
     }
+}
+
+/// Reads an image slowly. `None`: it has not arrived yet, was deleted, or is a file of `--root`.
+async fn has_digest_on_disk(path: PathBuf, id: RootId) -> io::Result<Option<bool>> {
+    let image = match spawn_blocking(move || DeltaFile::open(&path)).await {
+        Ok(Ok(image)) => image,
+        Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => return Err(error),
+        Ok(Err(_)) | Err(_) => return Ok(None),
+    };
+    let mut hash = Box::default();
+    for piece in image.pieces(0..id.bytes) {
+        let Ok(file) = piece.file.try_clone() else { return Ok(None) };
+        let Some(longer) = UncachedFile::of(file).hash_slowly(piece.part, hash).await? else { return Ok(None) };
+        hash = longer;
+    }
+    Ok(Some(hash.digest128() == id.digest))
 }

@@ -59,11 +59,11 @@ struct Outcome {
     is_refuted: AtomicBool,
 }
 
-/// A file's inode, and the time of its last change.
+/// A file's inode, and the time of its last write. A new link to it changes neither.
 type Version = (u64, i64, i64);
 
 fn version(path: &Path) -> Option<Version> {
-    fs::metadata(path).ok().map(|file| (file.ino(), file.ctime(), file.ctime_nsec()))
+    fs::metadata(path).ok().map(|file| (file.ino(), file.mtime(), file.mtime_nsec()))
 }
 
 /// The images of an agent.

@@ -56,6 +56,10 @@ pub async fn run_with_space(
     settings.host.labels.extend([features::label()]);
     let other_user = settings.run_as.as_ref().filter(|user| !user.uid.is_root() && user.uid != nix::unistd::geteuid());
     settings.host.labels.extend(other_user.map(|user| (RUN_AS_LABEL.into(), user.name.clone())));
+    if other_user.is_some() {
+        // That user must see no other VM's image.
+        lockstep_image::delta::borrow_only_if(|| false);
+    }
     let (ended_here, ended) = mpsc::unbounded_channel();
     let processes = ProcessTable::open(&settings.data, ended_here)?;
     let _reclaimer = Reclaimer::start(settings.data.clone(), space.clone())

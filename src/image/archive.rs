@@ -13,6 +13,7 @@ use nix::sys::stat::makedev;
 use tar::{Archive, EntryType};
 
 use super::compression::Compression;
+use super::delta::DeltaFile;
 use super::extended::{self, Extended};
 use super::tree::{Data, Kind, MAX_NAME, MAX_PATH, Node, Part, Tree};
 
@@ -106,7 +107,7 @@ pub enum ArchiveError {
 /// An uncompressed archive. A compressed one is unpacked only as far as it is read, so that a file that is too large is
 /// refused by its header.
 struct Plain<'a> {
-    file: Arc<File>,
+    file: Arc<DeltaFile>,
     offset: u64,
     length: u64,
     /// What `file` still lacks.
@@ -120,14 +121,14 @@ impl<'a> Plain<'a> {
         let mut start = Vec::new();
         reader.take(Compression::MAGIC_BYTES).read_to_end(&mut start).map_err(ArchiveError::Read)?;
         if let Some(compression) = Compression::of(&start).map_err(ArchiveError::Compression)? {
-            let file = tempfile::tempfile_in(scratch).map_err(ArchiveError::Read)?.into();
+            let file = Arc::new(tempfile::tempfile_in(scratch).map_err(ArchiveError::Read)?.into());
             let rest = Some(compression.decoder(data.open().map_err(ArchiveError::Read)?.1));
             return Ok(Plain { file, offset: 0, length: 0, rest });
         }
         budget.spend(Budget { bytes: length, ..NOTHING })?;
         let (file, offset) = match data {
             Data::Part { file, offset, .. } => (file.clone(), *offset),
-            Data::File(path) => (File::open(path).map_err(ArchiveError::Read)?.into(), 0),
+            Data::File(path) => (Arc::new(File::open(path).map_err(ArchiveError::Read)?.into()), 0),
             Data::Bytes(_) => return Err(ArchiveError::Format),
         };
         Ok(Plain { file, offset, length, rest: None })
@@ -139,7 +140,7 @@ impl<'a> Plain<'a> {
         let missing = end.saturating_add(LEAST_BYTES).saturating_sub(self.length);
         let Some(rest) = self.rest.as_mut().filter(|_| missing > 0) else { return Ok(()) };
         budget.clone().spend(Budget { bytes: missing, ..NOTHING })?;
-        let mut file = BufWriter::with_capacity(STEP as usize, &*self.file);
+        let mut file = BufWriter::with_capacity(STEP as usize, self.file.own());
         let bytes = io::copy(&mut rest.take(missing.max(STEP)), &mut file).map_err(ArchiveError::Read)?;
         file.flush().map_err(ArchiveError::Read)?;
         self.length += bytes;
@@ -251,7 +252,7 @@ fn name(path: &Path) -> &[u8] {
 /// does not limit their length.
 fn read(archive: &mut Plain, budget: &mut Budget) -> Result<Vec<(PathBuf, Entry)>, ArchiveError> {
     let (file, most) = (archive.file.clone(), if archive.rest.is_some() { u64::MAX } else { archive.length });
-    let mut reader = Archive::new(Part::new(&file, archive.offset, most));
+    let mut reader = Archive::new(Part::new(&*file, archive.offset, most));
     let mut entries = Vec::new();
     let mut ahead = Ahead::default();
     let mut last = PathBuf::from("its beginning");
@@ -429,8 +430,8 @@ mod tests {
     use super::*;
 
     fn unpacked(archive: tar::Builder<File>) -> Result<Tree, ArchiveError> {
-        let file: Arc<File> = archive.into_inner().unwrap().into();
-        let length = file.metadata().unwrap().len();
+        let file = Arc::new(DeltaFile::from(archive.into_inner().unwrap()));
+        let length = file.length().unwrap();
         let (data, mut tree) = (Data::Part { file, offset: 0, length }, Tree::default());
         unpack(&mut tree, &data, false, Path::new("/tmp")).map(|()| tree)
     }

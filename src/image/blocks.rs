@@ -8,7 +8,7 @@
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::fs::{self, File};
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, Read, Write};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -16,9 +16,10 @@ use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::delta::{DeltaFile, Draft, Sealed};
 use super::roots::{RootId, Roots, hashes_of, is_image};
 use super::scan::{access, scan};
-use super::{cache, copy, scratch};
+use super::{cache, scratch};
 
 const BLOCK: u64 = 4096;
 const HASH_BYTES: u64 = 8;
@@ -32,9 +33,6 @@ const MOST_SOURCES: usize = 64;
 const READ_FACTOR: u64 = 4;
 const ALWAYS_READ_BYTES: u64 = 256 << 20;
 
-/// The disk gets an image in pieces of this size, while the next ones are copied.
-const WRITE_BACK_BYTES: u64 = 16 << 20;
-
 /// The XXH3-64 of each block of an image, in little-endian order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hashes(pub Vec<u8>);
@@ -46,7 +44,7 @@ impl Hashes {
     }
 
     /// Reads the first `bytes` of a file.
-    pub fn of(file: &File, bytes: u64) -> io::Result<Self> {
+    pub fn of(file: &DeltaFile, bytes: u64) -> io::Result<Self> {
         let mut hashes = Vec::new();
         scan(file, 0..bytes, access(), |piece| {
             piece.chunks(BLOCK as usize).for_each(|block| hashes.extend_from_slice(&xxh3_64(block).to_le_bytes()));
@@ -103,7 +101,7 @@ impl Selection {
 
 /// The selected blocks of a file, which are read or written as one stream.
 pub struct Selected {
-    file: File,
+    file: DeltaFile,
     image_bytes: u64,
     selection: Selection,
     /// What is left of the current run.
@@ -112,7 +110,7 @@ pub struct Selected {
 
 impl Selected {
     /// These blocks of an image of this size.
-    pub fn new(file: File, image_bytes: u64, selection: Selection) -> Self {
+    pub fn new(file: DeltaFile, image_bytes: u64, selection: Selection) -> Self {
         Selected { file, image_bytes, selection, run: 0..0 }
     }
 
@@ -126,7 +124,7 @@ impl Selected {
     fn advance(
         &mut self,
         wanted: usize,
-        transfer: impl FnOnce(&File, u64, usize) -> io::Result<usize>,
+        transfer: impl FnOnce(&DeltaFile, u64, usize) -> io::Result<usize>,
     ) -> io::Result<usize> {
         if self.run.is_empty() {
             self.run = self.selection.run(self.run.end, self.image_bytes).unwrap_or(self.run.clone());
@@ -166,7 +164,7 @@ pub struct Assembly {
     id: RootId,
     hashes: Hashes,
     /// The images with any of the blocks. They are open, because they may be deleted meanwhile.
-    sources: Vec<(PathBuf, File)>,
+    sources: Vec<(PathBuf, DeltaFile)>,
     /// One for each block of the new image.
     origins: Vec<Option<Origin>>,
 }
@@ -177,8 +175,10 @@ impl Assembly {
         let origins = vec![None; hashes.list().len()];
         let mut plan = Assembly { roots, id, hashes, sources: Vec::new(), origins };
         let mut readable = ALWAYS_READ_BYTES.max(id.bytes.saturating_mul(READ_FACTOR));
-        for (path, bytes) in plan.candidates() {
-            let Ok(file) = File::open(&path) else { continue };
+        for path in plan.candidates() {
+            let Ok((bytes, file)) = DeltaFile::open(&path).and_then(|file| Ok((file.length()?, file))) else {
+                continue;
+            };
             let compute = || {
                 readable = readable.checked_sub(bytes)?;
                 Hashes::of(&file, bytes).ok().inspect(|hashes| hashes.store(&path))
@@ -194,16 +194,16 @@ impl Assembly {
         plan
     }
 
-    /// The images to search, with their sizes. A file with the new image's own name is damaged.
-    fn candidates(&self) -> impl Iterator<Item = (PathBuf, u64)> + use<> {
+    /// The images to search. A file with the new image's own name is damaged.
+    fn candidates(&self) -> impl Iterator<Item = PathBuf> + use<> {
         let (own, entries) = (self.roots.path(self.id), fs::read_dir(self.roots.directory()));
         let mut images = Vec::from_iter(entries.into_iter().flatten().flatten().filter_map(|entry| {
             let (path, found) = (entry.path(), entry.metadata().ok()?);
             let is_source = found.is_file() && found.len() <= MOST_BYTES && is_image(&path) && path != own;
-            is_source.then_some((Reverse(found.modified().ok()?), path, found.len()))
+            is_source.then_some((Reverse(found.modified().ok()?), path))
         }));
         images.sort();
-        images.into_iter().take(MOST_SOURCES).map(|(_, path, bytes)| (path, bytes))
+        images.into_iter().take(MOST_SOURCES).map(|(_, path)| path)
     }
 
     /// Takes all missing blocks that the next source has. Returns whether there were any.
@@ -233,10 +233,10 @@ impl Assembly {
         Selection(self.origins.chunks(8).map(bits).collect())
     }
 
-    /// Copies the other blocks into a file that has the [missing](Self::missing) ones, and [adds](Roots::add) it. Returns
+    /// Gives the other blocks to a file that has the [missing](Self::missing) ones, and [adds](Roots::add) it. Returns
     /// `false` if that has failed, and a source or a hash may be to blame. The whole image must be transferred then.
     pub fn finish(self, file: NamedTempFile) -> io::Result<bool> {
-        match self.copy_into(file.as_file()).and_then(|()| self.roots.add(file, Some(self.id))) {
+        match self.complete(file).and_then(|file| self.roots.add_sealed(file, Some(self.id))) {
             Ok(_) => {
                 self.hashes.store(&self.roots.path(self.id));
                 Ok(true)
@@ -251,24 +251,19 @@ impl Assembly {
         }
     }
 
-    fn copy_into(&self, mut file: &File) -> io::Result<()> {
+    fn complete(&self, file: NamedTempFile) -> io::Result<Sealed> {
         let follows = |one: &Option<Origin>, next: &Option<Origin>| {
             one.map(|origin| Origin { block: origin.block + 1, ..origin }) == *next
         };
-        let (mut at, mut written_back) = (0, 0);
-        for run in self.origins.chunk_by(follows).flat_map(|run| run.chunks((WRITE_BACK_BYTES / BLOCK) as usize)) {
+        let (mut draft, mut at) = (Draft::new(file)?, 0);
+        for run in self.origins.chunk_by(follows) {
             let bytes = (run.len() as u64 * BLOCK).min(self.id.bytes - at);
             if let Some(Origin { source, block }) = run[0] {
                 let start = u64::from(block) * BLOCK;
-                file.seek(SeekFrom::Start(at))?;
-                copy::append(&self.sources[source as usize].1, start..start + bytes, file)?;
+                draft.take(at, &self.sources[source as usize].1, start..start + bytes);
             }
             at += bytes;
-            if at - written_back >= WRITE_BACK_BYTES {
-                copy::begin_write_back(file);
-                written_back = at;
-            }
         }
-        Ok(())
+        draft.seal(self.id.bytes, true)
     }
 }

@@ -11,9 +11,9 @@ use anyhow::Context;
 use nix::fcntl::AT_FDCWD;
 use nix::sys::stat::{UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
-use tempfile::NamedTempFile;
 use xxhash_rust::xxh3::Xxh3;
 
+use super::delta::{Draft, LEAST_LENT_BYTES, Sealed, links};
 use super::tree::{Data, Kind, Tree, naming};
 use super::{digest, erofs, rewritten};
 
@@ -59,17 +59,16 @@ pub fn open<T>(tree: &Tree, open: impl Fn(&Path) -> anyhow::Result<T>) -> anyhow
             Err(error) => tracing::warn!("{error:#}. It is made again"),
         }
     }
-    let file = write_beside(tree, &path, rewrites)?;
+    let file = write_beside(tree, &path, rewrites, Draft::seal_here)?;
     digest::record(file.path());
-    let unfinished = file.path().to_owned();
-    digest::keeping(&unfinished, || file.persist(&path)).with_context(|| cannot_write(&path))?;
+    file.persist(&path).with_context(|| cannot_write(&path))?;
     tidy(&directory, |other| other == path);
     open(&path).map(|opened| (path, true, opened))
 }
 
-/// Writes the image of `tree` atomically. `rewrites`: with its [`rewritten`] programs.
+/// Writes the whole image of `tree` atomically. `rewrites`: with its [`rewritten`] programs.
 pub fn write(tree: &Tree, out: &Path, rewrites: bool) -> anyhow::Result<()> {
-    write_beside(tree, out, rewrites)?.persist(out).map(drop).with_context(|| cannot_write(out))
+    write_beside(tree, out, rewrites, Draft::seal_whole)?.persist(out).with_context(|| cannot_write(out))
 }
 
 fn cannot_write(path: &Path) -> String {
@@ -77,23 +76,29 @@ fn cannot_write(path: &Path) -> String {
 }
 
 /// Writes an image to a temporary file that can be renamed to `out`.
-fn write_beside(tree: &Tree, out: &Path, rewrites: bool) -> anyhow::Result<NamedTempFile> {
+fn write_beside(
+    tree: &Tree,
+    out: &Path,
+    rewrites: bool,
+    seal: fn(Draft) -> io::Result<Sealed>,
+) -> anyhow::Result<Sealed> {
     let place = out.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let cannot = || cannot_write(out);
     // The umask limits the permissions, as for other files.
     let permissions = fs::Permissions::from_mode(0o666);
     let file = tempfile::Builder::new().permissions(permissions).tempfile_in(place).with_context(cannot)?;
-    let places = erofs::write_file(tree, file.as_file()).with_context(cannot)?;
+    let mut draft = Draft::new(file).with_context(cannot)?;
+    let places = erofs::write_draft(tree, &mut draft).with_context(cannot)?;
     if rewrites {
         let cached = directory().map(|cache| by_last_use(&cache)).unwrap_or_default();
         let earlier = Vec::from_iter(cached.into_iter().rev().map(|(path, _)| path));
-        rewritten::append(file.as_file(), places.files, &earlier).with_context(cannot)?;
+        rewritten::append(&mut draft, places.files, &earlier).with_context(cannot)?;
     }
-    Ok(file)
+    seal(draft).with_context(cannot)
 }
 
 /// A hash of what the image is made from: names, owners and permissions; for the host's files also size, inode and time
-/// of change.
+/// of change. A file of a large image counts by its place there, so that it need not be read.
 fn key(tree: &Tree, rewriter: &str) -> io::Result<u128> {
     let mut key = Xxh3::new();
     key.update(rewriter.as_bytes());
@@ -115,6 +120,12 @@ fn key(tree: &Tree, rewriter: &str) -> io::Result<u128> {
                     found.ctime() as u64,
                     found.ctime_nsec() as u64,
                 ]);
+            }
+            Kind::File(Data::Part { file, offset, length })
+                if let Some(digest) = file.digest()
+                    && file.length()? >= LEAST_LENT_BYTES =>
+            {
+                numbers.extend([6, digest as u64, (digest >> 64) as u64, *offset, *length]);
             }
             Kind::File(data) => numbers.extend([2, data.scan(|piece| key.update(piece))?]),
             Kind::Link(target) => {
@@ -155,4 +166,5 @@ pub(crate) fn tidy(directory: &Path, is_kept: impl Fn(&Path) -> bool) {
             total -= bytes;
         }
     }
+    links::delete_unused(directory);
 }

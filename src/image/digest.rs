@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, BufReader};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
@@ -14,11 +14,10 @@ use rustix::fs::{XattrFlags, getxattr, setxattr};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::Xxh3;
 
+use super::delta::DeltaFile;
 use super::scan::{Access, access, map_images, scan};
 use super::tree::naming;
 
-/// The size of the buffers in which images are compared.
-const CHUNK: usize = 256 << 10;
 const ATTRIBUTE: &str = "user.lockstep.digest";
 
 /// How long a digest is [remembered](tune_for_command). A disk can damage a file without changing its times.
@@ -26,7 +25,7 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(30);
 /// A smaller file is read so fast that it could change afterwards, within the same tick of its times.
 const LEAST_REMEMBERED_BYTES: u64 = 1 << 20;
 
-/// A file's device, inode and size, and the time of its last change.
+/// A file's device, inode and size, and the time of its last write. A new link to it changes none of them.
 type Version = (u64, u64, u64, i64, i64);
 /// Digests, with the times at which they were computed.
 type Remembered = BTreeMap<Version, (u128, Instant)>;
@@ -49,7 +48,7 @@ fn remembered() -> Option<MutexGuard<'static, Remembered>> {
 
 fn version(file: &File) -> Option<Version> {
     let found = file.metadata().ok().filter(|found| found.len() >= LEAST_REMEMBERED_BYTES)?;
-    Some((found.dev(), found.ino(), found.len(), found.ctime(), found.ctime_nsec()))
+    Some((found.dev(), found.ino(), found.len(), found.mtime(), found.mtime_nsec()))
 }
 
 /// The digest of a file, from `compute` unless it is [remembered](tune_for_command).
@@ -66,7 +65,7 @@ pub fn digest_of(file: &File, compute: impl FnOnce() -> io::Result<u128>) -> io:
     Ok(digest)
 }
 
-/// Changes the name, times or attributes of a file, without forgetting its digest.
+/// Changes the times of a file, without forgetting its digest.
 pub(crate) fn keeping<T>(path: &Path, change: impl FnOnce() -> T) -> T {
     let file = REMEMBERED.get().and_then(|_| File::open(path).ok());
     let current = || version(file.as_ref()?);
@@ -79,19 +78,15 @@ pub(crate) fn keeping<T>(path: &Path, change: impl FnOnce() -> T) -> T {
     result
 }
 
-pub(crate) fn open(path: &Path) -> io::Result<BufReader<File>> {
-    Ok(BufReader::with_capacity(CHUNK, File::open(path)?))
-}
-
 /// Reads a whole file. Returns its length and its digest.
 pub(crate) fn compute(path: &Path) -> io::Result<(u64, u128)> {
-    File::open(path).and_then(|file| compute_with(&file, access())).map_err(|error| naming(path, error))
+    DeltaFile::open(path).and_then(|file| compute_with(&file, access())).map_err(|error| naming(path, error))
 }
 
-pub(crate) fn compute_with(file: &File, access: Access) -> io::Result<(u64, u128)> {
-    let (bytes, mut hash) = (file.metadata()?.len(), Xxh3::new());
+pub(crate) fn compute_with(file: &DeltaFile, access: Access) -> io::Result<(u64, u128)> {
+    let (bytes, mut hash) = (file.length()?, Xxh3::new());
     let compute = || scan(file, 0..bytes, access, |piece| hash.update(piece)).map(|()| hash.digest128());
-    Ok((bytes, digest_of(file, compute)?))
+    Ok((bytes, digest_of(file.own(), compute)?))
 }
 
 pub(crate) fn recorded(path: &Path) -> Result<u128, Errno> {
@@ -104,7 +99,7 @@ pub(crate) fn record(path: &Path) {
     if recorded(path) == Err(Errno::NODATA)
         && let Ok((_, digest)) = compute(path)
     {
-        let _ = keeping(path, || setxattr(path, ATTRIBUTE, &digest.to_be_bytes(), XattrFlags::CREATE));
+        let _ = setxattr(path, ATTRIBUTE, &digest.to_be_bytes(), XattrFlags::CREATE);
     }
 }
 

@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
@@ -20,6 +19,7 @@ use lockstep_abi::root_image::{MAGIC, SUPERBLOCK};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
+use super::delta::{DeltaFile, Draft, Piece};
 use super::tree::{Data, Kind, MAX_NAME, MAX_PATH, Node, NodeId, ROOT, Tree};
 use super::{copy, extended};
 
@@ -85,9 +85,9 @@ pub fn write(tree: &Tree, out: impl Write) -> io::Result<()> {
     write_to(tree, out, None).map(drop)
 }
 
-/// Like [`write()`]. Large files share their blocks with the images that they are from, if the file system can.
-pub(crate) fn write_file(tree: &Tree, out: &File) -> io::Result<Places> {
-    write_to(tree, out, Some(out))
+/// Like [`write()`]. The draft takes the files of lockstep's own images from there.
+pub(crate) fn write_draft(tree: &Tree, draft: &mut Draft) -> io::Result<Places> {
+    write_to(tree, draft.content().own().try_clone()?, Some(draft))
 }
 
 /// Where an image has the regular files of its tree.
@@ -95,7 +95,7 @@ pub(crate) struct Places {
     /// The bytes of each file, in ascending order.
     pub files: Vec<Range<u64>>,
     /// The first block of each [`Data::Part`].
-    parts: BTreeMap<(*const File, u64, u64), u64>,
+    parts: BTreeMap<(*const DeltaFile, u64, u64), u64>,
 }
 
 impl Places {
@@ -106,8 +106,8 @@ impl Places {
     }
 }
 
-/// `out_file` is `out`, if that is a file.
-fn write_to(tree: &Tree, out: impl Write, out_file: Option<&File>) -> io::Result<Places> {
+/// With a `draft`, `out` is its file.
+fn write_to(tree: &Tree, out: impl Write, mut draft: Option<&mut Draft>) -> io::Result<Places> {
     let mut out = BufWriter::with_capacity(1 << 20, out);
     let layout = Layout::of(tree)?;
     let count = layout.order.len() as u64;
@@ -197,14 +197,19 @@ fn write_to(tree: &Tree, out: impl Write, out_file: Option<&File>) -> io::Result
             Kind::Link(target) => out.write_all(target)?,
             Kind::File(data) => {
                 files.push(place * BLOCK..place * BLOCK + size);
-                if let (Data::Part { file, offset, length: LARGE_FILE.. }, Some(out_file)) = (data, out_file) {
-                    // Only whole blocks can be shared.
-                    let (length, end) = (size % BLOCK, offset + size - size % BLOCK);
-                    out.flush()?;
-                    copy::append(file, *offset..end, out_file)?;
-                    copy_data(&Data::Part { file: file.clone(), offset: end, length }, length, &mut out)?;
-                } else {
-                    copy_data(data, size, &mut out)?;
+                match (data, &mut draft) {
+                    // The other image has the zeros after the file's end too.
+                    (Data::Part { file, offset, .. }, Some(draft)) if file.digest().is_some() => {
+                        out.flush()?;
+                        draft.append(file, *offset..offset + size.next_multiple_of(BLOCK))?;
+                        continue;
+                    }
+                    (Data::Part { file, offset, length: LARGE_FILE.. }, Some(draft)) => {
+                        out.flush()?;
+                        let append = |it: Piece<'_>| copy::append(it.file, it.part, draft.content().own());
+                        file.pieces(*offset..offset + size).try_for_each(append)?;
+                    }
+                    _ => copy_data(data, size, &mut out)?,
                 }
             }
             Kind::Special(..) => {}
@@ -363,14 +368,14 @@ pub fn file_system(contents: &[u8]) -> &[u8] {
 }
 
 /// Where the appendix of an image's file begins. `None`: the file has no superblock.
-pub(crate) fn file_system_bytes(image: &File) -> Option<u64> {
+pub(crate) fn file_system_bytes(image: &DeltaFile) -> Option<u64> {
     let mut superblock = [0; size_of::<Superblock>()];
     image.read_exact_at(&mut superblock, SUPERBLOCK as u64).ok()?;
     Some(u64::from(part::<Superblock>(&superblock, 0).ok()?.blocks.get()) * BLOCK)
 }
 
 /// Reads the files of an image. `contents` are the bytes of `file`.
-pub fn read(contents: &[u8], file: &Arc<File>) -> Result<Tree, ReadError> {
+pub fn read(contents: &[u8], file: &Arc<DeltaFile>) -> Result<Tree, ReadError> {
     let superblock: Superblock = part(contents, SUPERBLOCK as u64)?;
     let mut tree = Tree::default();
     let mut known: BTreeMap<u64, NodeId> = BTreeMap::new();
@@ -482,7 +487,7 @@ mod tests {
     }
 
     fn read_again(image: &[u8]) -> Result<Tree, ReadError> {
-        read(image, &Arc::new(File::open("/dev/null").unwrap()))
+        read(image, &Arc::new(std::fs::File::open("/dev/null").unwrap().into()))
     }
 
     #[test]

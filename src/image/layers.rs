@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
@@ -13,10 +13,10 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use bincode::{Decode, Encode};
-use tempfile::NamedTempFile;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::archive::{self, Budget, Entry};
+use super::delta::{DeltaFile, Draft, Sealed};
 use super::oci::Digest;
 use super::roots::{RootId, Roots};
 use super::tree::{Data, Extended, Kind, Node, Tree};
@@ -71,7 +71,7 @@ impl Listed {
         }
     }
 
-    fn into_entry(self, image: &Arc<File>) -> Entry {
+    fn into_entry(self, image: &Arc<DeltaFile>) -> Entry {
         match self {
             Listed::HardLink(to) => Entry::HardLink(OsString::from_vec(to).into()),
             Listed::Node { kind, permissions, user, group, modified, extended } => {
@@ -135,7 +135,7 @@ struct Layer {
     cost: Budget,
     entries: Vec<(PathBuf, Entry)>,
     /// The earlier image that has its files, if it was not unpacked.
-    image: Option<Arc<File>>,
+    image: Option<Arc<DeltaFile>>,
 }
 
 /// Stacks the layers of one image for a [store](super::store::Store::unpacker), and unpacks only the new ones.
@@ -171,7 +171,7 @@ impl Unpacker {
     fn recall(&mut self, digest: &Digest) -> Option<Layer> {
         let listing = self.listing(digest)?;
         // Each layer opens the image anew, so that the new image shares no blocks that it would not share otherwise.
-        let image = Arc::new(File::open(self.roots.path(listing.root())).ok()?);
+        let image = Arc::new(self.roots.open(listing.root()).ok()?);
         let entry = |(path, listed): (_, Listed)| (OsString::from_vec(path).into(), listed.into_entry(&image));
         let entries = listing.entries.into_iter().map(entry).collect();
         Some(Layer { digest: digest.clone(), cost: listing.cost, entries, image: Some(image) })
@@ -229,13 +229,10 @@ impl Unpacker {
     }
 
     /// Adds the root image of these files to the store by `add`, with the listings of the layers that were stacked.
-    pub(crate) fn finish(
-        self,
-        files: &Tree,
-        add: fn(&Roots, NamedTempFile) -> io::Result<RootId>,
-    ) -> anyhow::Result<RootId> {
-        let file = self.roots.begin()?;
-        let places = erofs::write_file(files, file.as_file())
+    pub(crate) fn finish(self, files: &Tree, add: fn(&Roots, Sealed) -> io::Result<RootId>) -> anyhow::Result<RootId> {
+        let mut draft = Draft::new(self.roots.begin()?)?;
+        let (places, file) = erofs::write_draft(files, &mut draft)
+            .and_then(|places| Ok((places, draft.seal_here()?)))
             .with_context(|| format!("cannot write its root image in {}", self.roots.directory().display()))?;
         let root = add(&self.roots, file)?;
         // Known layers are listed anew, so that the next pull checks only one image, and older ones may be pruned.

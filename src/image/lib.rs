@@ -13,6 +13,7 @@ pub mod cache;
 mod compression;
 pub mod container;
 mod copy;
+pub mod delta;
 mod digest;
 mod dpkg;
 pub mod erofs;

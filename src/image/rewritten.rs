@@ -1,11 +1,10 @@
 //! Rewrites the large programs and libraries of a root image once, and appends the results to its file system.
 //! Otherwise a guest's kernel does that at each boot, while the program waits.
 //!
-//! A record depends only on its file's bytes. So a program that an earlier image has too gets a copy of that record.
+//! A record depends only on its file's bytes. So a program that an earlier image has too gets that record.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::io::{self, Read, Write};
 use std::ops::{Range, RangeInclusive};
 use std::os::unix::fs::FileExt;
@@ -13,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use lockstep_rewriter::stored::{self, Index};
 
+use super::delta::{DeltaFile, Draft};
 use super::tree::{Data, Kind, Tree};
 use super::{digest, erofs};
 
@@ -43,25 +43,26 @@ pub fn is_worthwhile(tree: &Tree) -> bool {
     })
 }
 
-fn read(image: &File, place: &Range<u64>) -> io::Result<Vec<u8>> {
+fn read(image: &DeltaFile, place: &Range<u64>) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; (place.end - place.start) as usize];
     image.read_exact_at(&mut bytes, place.start).map(|()| bytes)
 }
 
-/// Whether an image has these bytes at an offset.
-fn has_at(image: &File, start: u64, bytes: &[u8]) -> bool {
-    const CHUNK: usize = 64 << 10;
-    let mut buffer = vec![0; CHUNK];
-    bytes.chunks(CHUNK).zip((start..).step_by(CHUNK)).all(|(chunk, at)| {
-        let theirs = &mut buffer[..chunk.len()];
-        image.read_exact_at(theirs, at).is_ok() && theirs == chunk
-    })
+/// Whether two images have the same bytes in a `part` of one, and from `start` on in the other.
+fn are_equal(one: &DeltaFile, part: Range<u64>, other: &DeltaFile, start: u64) -> bool {
+    const CHUNK: u64 = 64 << 10;
+    let bytes = part.end - part.start;
+    let has_same = |at: u64| {
+        let read = |image, start: u64| read(image, &(start + at..start + bytes.min(at + CHUNK))).ok();
+        read(one, part.start).is_some_and(|ours| Some(ours) == read(other, start))
+    };
+    one.shares(part.clone(), other, start) || (0..bytes).step_by(CHUNK as usize).all(has_same)
 }
 
 /// An image with an appendix of this rewriter.
 struct Earlier<'a> {
     path: &'a Path,
-    file: File,
+    file: DeltaFile,
     /// By the lengths of programs: their offsets, and the places of their records.
     programs: BTreeMap<u64, Vec<(u64, Range<u64>)>>,
     is_intact: OnceCell<bool>,
@@ -70,8 +71,8 @@ struct Earlier<'a> {
 impl<'a> Earlier<'a> {
     /// Reads the [`Index`]: three numbers for each program, their length, and the version.
     fn open(path: &'a Path) -> Option<Self> {
-        let file = File::open(path).ok()?;
-        let (appendix, end) = (erofs::file_system_bytes(&file)?, file.metadata().ok()?.len());
+        let file = DeltaFile::open(path).ok()?;
+        let (appendix, end) = (erofs::file_system_bytes(&file)?, file.length().ok()?);
         let trailer_at = end.checked_sub(8 + stored::VERSION.len() as u64)?;
         let trailer = read(&file, &(trailer_at..end)).ok()?;
         let length = u64::from_le_bytes(trailer.strip_suffix(stored::VERSION.as_bytes())?.try_into().ok()?);
@@ -88,34 +89,37 @@ impl<'a> Earlier<'a> {
         Some(Earlier { path, file, programs, is_intact: OnceCell::new() })
     }
 
-    fn record_of(&self, program: &[u8]) -> Option<Vec<u8>> {
-        let candidates = self.programs.get(&(program.len() as u64))?;
-        let (_, record) = candidates.iter().find(|(start, _)| has_at(&self.file, *start, program))?;
+    /// Where it has the record of a program in another image.
+    fn record_of(&self, image: &DeltaFile, program: &Range<u64>) -> Option<Range<u64>> {
+        let candidates = self.programs.get(&(program.end - program.start))?;
+        let (_, record) = candidates.iter().find(|(start, _)| are_equal(image, program.clone(), &self.file, *start))?;
         // A damaged record would become a part of an image with a good digest.
         let is_intact = || digest::recorded(self.path).is_ok() && digest::check(self.path).is_ok();
-        self.is_intact.get_or_init(is_intact).then(|| read(&self.file, record).ok())?
+        self.is_intact.get_or_init(is_intact).then(|| record.clone())
     }
 }
 
 /// Continues an image that has just been written, whose regular files have these places. They are read from there,
 /// since the host's may have changed meanwhile. `earlier`: images of the cache, in the order in which they are searched.
-pub(crate) fn append(mut image: &File, files: Vec<Range<u64>>, earlier: &[PathBuf]) -> io::Result<()> {
+pub(crate) fn append(draft: &mut Draft, files: Vec<Range<u64>>, earlier: &[PathBuf]) -> io::Result<()> {
     let earlier = Vec::from_iter(earlier.iter().filter_map(|path| Earlier::open(path)).take(MOST_EARLIER));
-    let (mut index, mut program) = (Index::default(), Vec::new());
+    let mut index = Index::default();
     for place in files.into_iter().filter(|place| FILE_BYTES.contains(&(place.end - place.start))) {
-        if !has_at(image, place.start, &ELF_MAGIC) {
+        let image = draft.content();
+        if read(image, &(place.start..place.start + ELF_MAGIC.len() as u64))? != ELF_MAGIC {
             continue;
         }
-        program.resize((place.end - place.start) as usize, 0);
-        image.read_exact_at(&mut program, place.start)?;
-        let rewrite = || {
-            tracing::debug!(bytes = program.len(), "rewrites a program");
-            stored::record(&program)
-        };
-        if let Some(record) = earlier.iter().find_map(|earlier| earlier.record_of(&program)).or_else(rewrite) {
-            image.write_all(&record)?;
+        if let Some((file, record)) = earlier.iter().find_map(|it| Some((&it.file, it.record_of(image, &place)?))) {
+            // The index looks only at the length.
+            index.add(place, &vec![0; (record.end - record.start) as usize]);
+            draft.append(file, record)?;
+            continue;
+        }
+        tracing::debug!(bytes = place.end - place.start, "rewrites a program");
+        if let Some(record) = stored::record(&read(image, &place)?) {
+            image.own().write_all(&record)?;
             index.add(place, &record);
         }
     }
-    image.write_all(&index.into_bytes())
+    draft.content().own().write_all(&index.into_bytes())
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::fs::{self, File};
-use std::io::{self, BufRead};
-use std::os::unix::fs::DirBuilderExt;
+use std::io::{self, BufRead, BufReader};
+use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::AT_FDCWD;
@@ -13,14 +13,18 @@ use nix::sys::time::TimeSpec;
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 
+use super::delta::{DeltaFile, Sealed, links};
 use super::digest;
 use super::scan::Access;
-use super::tree::naming;
+use super::tree::{Part, naming};
 
 /// The beginning of the names of images that are being written.
 const UNFINISHED: &str = ".received-";
 /// The directory beside the images with the hashes of their blocks, each under its image's name.
 const HASHES: &str = ".blocks";
+
+/// The size of the buffers in which images are compared and repaired.
+const CHUNK: usize = 256 << 10;
 
 /// The identity by which a machine knows its root image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -51,8 +55,8 @@ impl RootId {
         digest::compute(path).map(|(bytes, digest)| RootId { bytes, digest })
     }
 
-    fn of_new(file: &NamedTempFile) -> io::Result<Self> {
-        let computed = digest::compute_with(file.as_file(), Access::Map);
+    fn of_new(file: &Sealed) -> io::Result<Self> {
+        let computed = digest::compute_with(file.content(), Access::Map);
         computed.map(|(bytes, digest)| RootId { bytes, digest }).map_err(|error| naming(file.path(), error))
     }
 }
@@ -76,8 +80,12 @@ fn invalid(text: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-fn are_equal(a: &Path, b: &Path) -> io::Result<bool> {
-    let (mut a, mut b) = (digest::open(a)?, digest::open(b)?);
+fn reader(image: &DeltaFile) -> io::Result<impl BufRead> {
+    Ok(BufReader::with_capacity(CHUNK, Part::new(image, 0, image.length()?)))
+}
+
+fn are_equal(a: &DeltaFile, b: &DeltaFile) -> io::Result<bool> {
+    let (mut a, mut b) = (reader(a)?, reader(b)?);
     loop {
         let (one, other) = (a.fill_buf()?, b.fill_buf()?);
         let length = one.len().min(other.len());
@@ -87,6 +95,24 @@ fn are_equal(a: &Path, b: &Path) -> io::Result<bool> {
         a.consume(length);
         b.consume(length);
     }
+}
+
+/// Writes `copy` over the image at `path`, and waits for the disk. A delta's bases get their parts, which mends their other
+/// users too. A delta that cannot be opened becomes a whole image.
+fn overwrite(path: &Path, copy: &DeltaFile) -> io::Result<()> {
+    let (bytes, mut options) = (copy.length()?, File::options());
+    options.read(true).write(true);
+    let image = match DeltaFile::open_with(path, &options) {
+        Ok(image) if image.length()? == bytes => image,
+        _ => options.open(path).and_then(|file| file.set_len(bytes).map(|()| file))?.into(),
+    };
+    let mut buffer = Vec::new();
+    for at in (0..bytes).step_by(CHUNK) {
+        buffer.resize((bytes - at).min(CHUNK as u64) as usize, 0);
+        copy.read_exact_at(&mut buffer, at)?;
+        image.write_all_at(&buffer, at)?;
+    }
+    image.pieces(0..bytes).try_for_each(|piece| piece.file.sync_all())
 }
 
 /// Such a directory. A file gets its name only when it is whole.
@@ -111,6 +137,11 @@ impl Roots {
         self.directory.join(format!("{id}.img"))
     }
 
+    /// Opens an image as one that new images may borrow from. Check it before.
+    pub(crate) fn open(&self, id: RootId) -> io::Result<DeltaFile> {
+        Ok(DeltaFile::open(&self.path(id))?.with_digest(id.digest))
+    }
+
     /// Whether an image is here, and still has its digest.
     pub fn is_intact(&self, id: RootId) -> bool {
         RootId::of(&self.path(id)).is_ok_and(|found| found == id)
@@ -125,11 +156,12 @@ impl Roots {
     /// Deletes images that are not `needed`, as far as the [cache](super::cache) would.
     pub fn tidy(&self, needed: &BTreeSet<RootId>) {
         super::cache::tidy(&self.directory, |path| needed.iter().any(|id| self.path(*id) == path));
-        self.delete_stale_hashes();
+        self.delete_remains();
     }
 
-    /// Deletes the hashes of the images that are no longer here.
-    fn delete_stale_hashes(&self) {
+    /// Deletes the hashes and the links of the images that are no longer here.
+    pub fn delete_remains(&self) {
+        links::delete_unused(&self.directory);
         for entry in fs::read_dir(self.directory.join(HASHES)).into_iter().flatten().flatten() {
             if is_image(&entry.path()) && !self.directory.join(entry.file_name()).exists() {
                 let _ = fs::remove_file(entry.path());
@@ -142,7 +174,7 @@ impl Roots {
         let begin = || {
             // Images may contain secrets.
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
-            self.delete_stale_hashes();
+            self.delete_remains();
             super::scratch::create(&self.directory, UNFINISHED)
         };
         begin().map_err(|error| naming(&self.directory, error))
@@ -150,9 +182,14 @@ impl Roots {
 
     /// Adds an image, and waits until it is on the disk. Fails if it is not the `expected` one.
     pub fn add(&self, file: NamedTempFile, expected: Option<RootId>) -> io::Result<RootId> {
+        self.add_sealed(Sealed::whole(file)?, expected)
+    }
+
+    /// Like [`add`](Self::add), for an image that may be a delta.
+    pub(crate) fn add_sealed(&self, file: Sealed, expected: Option<RootId>) -> io::Result<RootId> {
         // The disk works while the digest is computed.
         let (id, synced) = std::thread::scope(|scope| {
-            let syncing = std::thread::Builder::new().spawn_scoped(scope, || file.as_file().sync_all())?;
+            let syncing = std::thread::Builder::new().spawn_scoped(scope, || file.sync())?;
             io::Result::Ok((RootId::of_new(&file)?, syncing.join().expect("a system call does not panic")))
         })?;
         if let Some(expected) = expected.filter(|expected| *expected != id) {
@@ -166,33 +203,32 @@ impl Roots {
     /// Adds an image that can be made again, without waiting for the disk. A power failure may damage it, and whoever uses
     /// an image checks its digest.
     #[cfg(feature = "registry")]
-    pub(crate) fn add_unflushed(&self, file: NamedTempFile) -> io::Result<RootId> {
+    pub(crate) fn add_unflushed(&self, file: Sealed) -> io::Result<RootId> {
         let id = RootId::of_new(&file)?;
         self.name(file, id).map(|()| id)
     }
 
     /// Gives a new file the name of its digest, unless that image is here.
-    fn name(&self, file: NamedTempFile, id: RootId) -> io::Result<()> {
+    fn name(&self, file: Sealed, id: RootId) -> io::Result<()> {
         let path = self.path(id);
         if RootId::of(&path).is_ok_and(|there| there.digest == id.digest) {
             // XXH3 finds accidents, but an image can be made to have the digest of another.
-            let is_same = are_equal(file.path(), &path)?;
+            let is_same = are_equal(file.content(), &DeltaFile::open(&path)?)?;
             return if is_same { Ok(()) } else { Err(invalid(format!("two different images have the digest {id}"))) };
         }
         if self.repair(id, file.path()).is_ok() {
             return Ok(());
         }
-        let unfinished = file.path().to_owned();
-        digest::keeping(&unfinished, || file.persist(&path)).map(drop).map_err(|error| naming(&path, error.error))
+        file.persist(&path).map_err(|error| naming(&path, error))
     }
 
     /// Overwrites a damaged image with an intact `copy`. Unlike a new file, that also reaches the machines that have it
     /// mapped. If it fails, the image is deleted, so that another can be added.
     pub fn repair(&self, id: RootId, copy: &Path) -> io::Result<()> {
-        let (path, mut copy) = (self.path(id), File::open(copy).map_err(|error| naming(copy, error))?);
-        let mut image = File::options().write(true).open(&path).map_err(|error| naming(&path, error))?;
-        let written = io::copy(&mut copy, &mut image).and_then(|bytes| image.set_len(bytes));
-        written.and_then(|()| image.sync_all()).map_err(|error| {
+        let (path, copy) = (self.path(id), DeltaFile::open(copy).map_err(|error| naming(copy, error))?);
+        // Another process may be about to add a missing one.
+        fs::metadata(&path).map_err(|error| naming(&path, error))?;
+        overwrite(&path, &copy).map_err(|error| {
             let _ = fs::remove_file(&path);
             naming(&path, error)
         })

@@ -11,6 +11,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use nix::libc;
 use nix::sys::mman::{MapFlags, ProtFlags, mmap, munmap};
 
+use super::delta::DeltaFile;
+
 const PAGE: u64 = 4096;
 /// The bytes that are mapped at a time, and those that are read at a time.
 const WINDOW: u64 = 32 << 20;
@@ -39,7 +41,11 @@ pub(crate) fn access() -> Access {
 }
 
 /// Calls `visit` with the pieces of a part of a file, in their order. All but the last have whole pages.
-pub(crate) fn scan(file: &File, part: Range<u64>, access: Access, mut visit: impl FnMut(&[u8])) -> io::Result<()> {
+pub(crate) fn scan(file: &DeltaFile, part: Range<u64>, access: Access, mut visit: impl FnMut(&[u8])) -> io::Result<()> {
+    file.pieces(part).try_for_each(|piece| scan_piece(piece.file, piece.part, access, &mut visit))
+}
+
+fn scan_piece(file: &File, part: Range<u64>, access: Access, mut visit: impl FnMut(&[u8])) -> io::Result<()> {
     let mut buffer = Vec::new();
     for start in part.clone().step_by(WINDOW as usize) {
         let end = part.end.min(start + WINDOW);
@@ -79,8 +85,10 @@ mod tests {
 
     #[test]
     fn both_kinds_of_access_give_the_same_bytes_and_an_error_beyond_the_end() {
-        let (file, bytes) =
-            (tempfile::tempfile().unwrap(), Vec::from_iter((0..600_001_u32).map(|at| (at % 251) as u8)));
+        let (file, bytes) = (
+            DeltaFile::from(tempfile::tempfile().unwrap()),
+            Vec::from_iter((0..600_001_u32).map(|at| (at % 251) as u8)),
+        );
         file.write_all_at(&bytes, 0).unwrap();
         for access in [Access::Read, Access::Map] {
             for part in [0..600_001, 4096..300_000, 7..600_000, 9..9] {

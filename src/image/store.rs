@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `names/HASH.json` | a [`Pulled`]; it is written last, and removed first |
 //! | `blobs/FUNCTION-HASH` | a layer or a configuration, as the registry has it; `.partial` while it is downloaded |
-//! | `roots/DIGEST.img` | the root image that was made of them |
+//! | `roots/DIGEST.img` | the root image that was made of them; it may be a [delta](super::delta) |
 //! | `layers/FUNCTION-HASH` | a layer's [listing](super::layers) |
 //! | `lock` | shared by pulls and look-ups, and exclusive while files are deleted |
 
@@ -178,7 +178,7 @@ impl Store {
         unpacker: Unpacker,
     ) -> anyhow::Result<Pulled> {
         let _held = self.hold()?;
-        let root = unpacker.finish(files, |roots, file| roots.add(file, None))?;
+        let root = unpacker.finish(files, |roots, file| roots.add_sealed(file, None))?;
         let image = Pulled { name: name.to_string(), digest, blobs: Vec::new(), root };
         self.add(&image).map(|()| image)
     }
@@ -230,7 +230,7 @@ impl Exclusive<'_> {
             needed.extend(image.blobs.iter().map(|blob| store.blob(blob)).chain([store.roots().path(image.root)]));
         }
         let files = [files_in(&store.directory.join("blobs"))?, files_in(store.roots().directory())?];
-        Ok(files.into_iter().flatten().filter(|path| !needed.contains(path)).collect())
+        Ok(files.into_iter().flatten().filter(|path| !needed.contains(path) && !path.is_dir()).collect())
     }
 
     /// Removes these names, and then files of their [`garbage`](Self::garbage).
@@ -239,6 +239,7 @@ impl Exclusive<'_> {
             in_use::release(&path);
             fs::remove_file(&path).map_err(|error| naming(&path, error))?;
         }
+        self.store.roots().delete_remains();
         layers::forget_deleted(&self.store.directory.join(LISTINGS), &self.store.roots());
         Ok(())
     }

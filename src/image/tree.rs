@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
+use std::ops::Deref;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::delta::DeltaFile;
 pub use super::extended::Extended;
 use super::scan::{Access, access, scan};
 
@@ -27,7 +29,7 @@ pub enum Data {
     /// A part of a file: `length` bytes from `offset`.
     Part {
         /// The file, for example an archive.
-        file: Arc<File>,
+        file: Arc<DeltaFile>,
         /// The position of the first byte.
         offset: u64,
         /// The number of bytes.
@@ -45,7 +47,7 @@ impl Data {
                 let (length, file) = open().map_err(|error| naming(path, error))?;
                 (length, Box::new(file))
             }
-            Data::Part { file, offset, length } => (*length, Box::new(Part::new(file, *offset, *length))),
+            Data::Part { file, offset, length } => (*length, Box::new(Part::new(&**file, *offset, *length))),
         })
     }
 
@@ -59,7 +61,7 @@ impl Data {
             Data::File(path) => {
                 let read = |file: File| {
                     let length = file.metadata()?.len();
-                    scan(&file, 0..length, Access::Read, visit).map(|()| length)
+                    scan(&file.into(), 0..length, Access::Read, visit).map(|()| length)
                 };
                 File::open(path).and_then(read).map_err(|error| naming(path, error))
             }
@@ -87,20 +89,21 @@ pub(super) fn naming(path: &Path, error: io::Error) -> io::Error {
 }
 
 /// Reads a part of a file. It has its own position, so several readers can use one file.
-pub(super) struct Part<'a> {
-    file: &'a File,
+pub struct Part<F> {
+    file: F,
     start: u64,
     length: u64,
     at: u64,
 }
 
-impl<'a> Part<'a> {
-    pub(super) fn new(file: &'a File, start: u64, length: u64) -> Self {
+impl<F> Part<F> {
+    /// `length` bytes from `start` on.
+    pub fn new(file: F, start: u64, length: u64) -> Self {
         Part { file, start, length, at: 0 }
     }
 }
 
-impl Read for Part<'_> {
+impl<F: Deref<Target: FileExt>> Read for Part<F> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let left = self.length.saturating_sub(self.at);
         let wanted = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
@@ -110,7 +113,7 @@ impl Read for Part<'_> {
     }
 }
 
-impl Seek for Part<'_> {
+impl<F> Seek for Part<F> {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         let at = match to {
             SeekFrom::Start(at) => Some(at),

@@ -1,12 +1,11 @@
 //! Opens root images for a machine.
 
-use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context;
-use lockstep_image::host;
 use lockstep_image::tree::Tree;
+use lockstep_image::{host, integrity};
 
 use crate::log::frame;
 use crate::machine::root_image;
@@ -18,7 +17,8 @@ const _: () = assert!(u32::from_le_bytes(host::LOG_MAGIC) == u32::from_le_bytes(
 pub fn open(path: &Path) -> anyhow::Result<(RootImageId, Tree)> {
     let id = root_image::open(path)?;
     let image = root_image::find(id)?;
-    let file = Arc::new(File::open(path).with_context(|| format!("cannot read {}", path.display()))?);
+    let (file, is_own) = (image.file().clone(), integrity::expected_digest(path).is_some());
+    let file = Arc::new(if is_own { file.with_digest(id.digest) } else { file });
     let tree = lockstep_image::erofs::read(image.contents(), &file).with_context(|| path.display().to_string())?;
     Ok((id, tree))
 }

@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -31,9 +32,13 @@ pub struct UncachedFile {
 impl UncachedFile {
     /// Opens it for reading.
     pub fn open(path: &Path) -> io::Result<Self> {
-        let file = File::open(path)?;
+        File::open(path).map(Self::of)
+    }
+
+    /// This also changes how the file's duplicates are read.
+    pub fn of(file: File) -> Self {
         let is_direct = fcntl(&file, FcntlArg::F_SETFL(OFlag::O_DIRECT)).is_ok().into();
-        Ok(UncachedFile { file, is_direct, position: 0 })
+        UncachedFile { file, is_direct, position: 0 }
     }
 
     pub(crate) fn length(&self) -> io::Result<u64> {
@@ -78,12 +83,12 @@ impl UncachedFile {
         Ok(())
     }
 
-    /// Hashes the first `bytes` slowly. `None`: the file was deleted meanwhile, and must not keep its space.
-    pub async fn hash_slowly(self, bytes: u64) -> io::Result<Option<Box<Xxh3>>> {
-        let (mut file, mut hash) = (self, Box::new(Xxh3::new()));
-        for at in (0..bytes).step_by(PIECE_BYTES) {
+    /// Adds a part to a hash, slowly. `None`: the file was deleted meanwhile, and must not keep its space.
+    pub async fn hash_slowly(self, part: Range<u64>, mut hash: Box<Xxh3>) -> io::Result<Option<Box<Xxh3>>> {
+        let (mut file, end) = (self, part.end);
+        for at in part.step_by(PIECE_BYTES) {
             let step = move || {
-                let mut piece = vec![0; (bytes - at).min(PIECE_BYTES as u64) as usize];
+                let mut piece = vec![0; (end - at).min(PIECE_BYTES as u64) as usize];
                 file.read_exact_at(&mut piece, at)?;
                 hash.update(&piece);
                 io::Result::Ok((file.file.metadata()?.nlink() > 0).then_some((file, hash)))

@@ -44,12 +44,12 @@ async fn an_image_is_stored_only_under_its_digest_and_comes_back() {
     let address = serve(data.path()).await;
     let image: Vec<u8> = (0..700_001_u32).map(|at| (at % 251) as u8).collect();
     let digest = xxh3_128(&image);
-    let refused = files::put(&address, digest + 1, file_with(&image), |_, _| ()).await;
+    let refused = files::put(&address, digest + 1, file_with(&image).into(), |_, _| ()).await;
     assert!(matches!(&refused, Err(FilesError::Refused(why)) if why.contains("digest")), "{refused:?}");
     assert_eq!(fs::read_dir(Directory::Images.path(data.path())).unwrap().count(), 0);
     for expected in [image.len() as u64, 0] {
         let mut sent = 0;
-        files::put(&address, digest, file_with(&image), |done, _| sent = done).await.unwrap();
+        files::put(&address, digest, file_with(&image).into(), |done, _| sent = done).await.unwrap();
         assert_eq!(sent, expected, "an image is sent once");
     }
     let name = files::image_name(digest);

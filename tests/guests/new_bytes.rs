@@ -1,8 +1,12 @@
 //! Tests that an update builds and sends only what is new, and still gives the image that a first pull would.
 
-use std::fs;
+use std::fs::{self, File};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use lockstep_image::delta::DeltaFile;
+use lockstep_machine::machine::Backend;
 use serde_json::json;
 use support::registry::{Image, Layer};
 
@@ -18,12 +22,21 @@ fn cached(user: &User, directory: &str, end: &str) -> Vec<PathBuf> {
     Vec::from_iter(entries.map(|entry| entry.unwrap().path()).filter(|path| path.to_string_lossy().ends_with(end)))
 }
 
-/// Changes the byte of a file at this fraction of its length.
+fn contents(path: &Path) -> Vec<u8> {
+    let file = DeltaFile::open(path).unwrap();
+    let mut bytes = vec![0; file.length().unwrap() as usize];
+    file.read_exact_at(&mut bytes, 0).unwrap();
+    bytes
+}
+
+/// Changes the byte of a file at this fraction of its length, or that of its base.
 fn damage(path: &Path, place: f64) {
-    let mut bytes = fs::read(path).unwrap();
-    let at = (bytes.len() as f64 * place) as usize;
-    bytes[at] ^= 1;
-    fs::write(path, bytes).unwrap();
+    let file = DeltaFile::open(path).unwrap();
+    let at = (file.length().unwrap() as f64 * place) as u64;
+    let (piece, mut byte) = (file.pieces(at..at + 1).next().unwrap(), [0]);
+    file.read_exact_at(&mut byte, at).unwrap();
+    let stored = File::options().write(true).open(format!("/proc/self/fd/{}", piece.file.as_raw_fd())).unwrap();
+    stored.write_all_at(&[byte[0].wrapping_add(1)], piece.part.start).unwrap();
 }
 
 /// Pushes and pulls an image, and compares it with that of a computer that has no other. Returns the number of layers
@@ -35,7 +48,7 @@ fn pull(user: &User, name: &str, layers: &[&Vec<u8>]) -> usize {
     succeeded(user.run(&format!("image pull {name}"), &[("XDG_CACHE_HOME", fresh.path().to_str().unwrap())]));
     let root = fresh.path().join("lockstep/images/pulled/roots").read_dir().unwrap().next().unwrap().unwrap();
     let own = user.home.path().join(CACHE).join("pulled/roots").join(root.file_name());
-    assert!(fs::read(own).ok() == fs::read(root.path()).ok(), "{name} has other bytes");
+    assert!(contents(&own) == contents(&root.path()), "{name} has other bytes");
     said.matches("unpacks a layer").count()
 }
 
@@ -87,12 +100,16 @@ fn an_update_rewrites_and_sends_only_what_is_new_and_hashes_each_image_once() {
     let sizes = said.lines().filter_map(|line| line.split_once("digest of an image bytes=")?.1.parse::<usize>().ok());
     assert_eq!(sizes.filter(|&bytes| bytes > LARGE).count(), 4, "both versions, pulled and rewritten: {said}");
     let copied = cached(user, "", ".img").into_iter().find(|path| !earlier.contains(path)).unwrap();
-    let pulled =
-        cached(user, "pulled/roots", ".img").into_iter().max_by_key(|it| it.metadata().unwrap().modified().ok());
-    let (_, files) = lockstep_machine::image::open(&pulled.unwrap()).unwrap();
+    let pulled = cached(user, "pulled/roots", ".img")
+        .into_iter()
+        .max_by_key(|it| it.metadata().unwrap().modified().ok())
+        .unwrap();
+    let (_, files) = lockstep_machine::image::open(&pulled).unwrap();
     let computed = user.home.path().join("computed.img");
     lockstep_image::cache::write(&files, &computed, true).unwrap();
-    assert!(fs::read(copied).unwrap() == fs::read(computed).unwrap(), "copied records are those of the rewriter");
+    assert!(contents(&copied) == fs::read(computed).unwrap(), "copied records are those of the rewriter");
+    let is_delta = |path: &Path| path.metadata().unwrap().blocks() * 512 < LARGE as u64 / 4;
+    assert_eq!([is_delta(&copied), is_delta(&pulled)], [Backend::current() == Backend::Kvm; 2]);
 
     let said = up(3, Layer::default().file("large", program(2)));
     assert_eq!(rewritten(&said), 1, "another program of the same length: {said}");

@@ -1,10 +1,11 @@
 //! Copies a snapshot into a repository. All of it blocks.
 
-use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use lockstep_ext4::{self as ext4, FileSystem};
+use lockstep_image::delta::DeltaFile;
 use lockstep_image::roots::RootId;
 use lockstep_tree::listing;
 use lockstep_tree::read_only::Device;
@@ -28,7 +29,8 @@ impl Upload {
     }
 
     pub fn add_image(&mut self, id: RootId, path: &Path) -> anyhow::Result<()> {
-        let file = File::open(path).and_then(Device::of_file).with_context(|| path.display().to_string())?;
+        let device = |file: DeltaFile| Ok(Device::new(file.length()?, move |at, to| file.read_exact_at(to, at)));
+        let file = DeltaFile::open(path).and_then(device).with_context(|| path.display().to_string())?;
         self.tree.add(Item::Image(id).place(), Content::File(file));
         Ok(())
     }

@@ -11,10 +11,11 @@ use lockstep_hypervisor::console::archive;
 use lockstep_hypervisor::console::stored::Segment;
 use lockstep_hypervisor::keeper::directory::Name;
 use lockstep_hypervisor::migration::snapshot;
+use lockstep_image::delta::links;
 use lockstep_image::roots::{RootId, Roots};
 use lockstep_machine::log::file::LogReader;
 use lockstep_store::space::Kind;
-use lockstep_store::space::reclaim::{Disposable, Holder};
+use lockstep_store::space::reclaim::{Disposable, Holder, Reason, remove};
 use lockstep_store::space::usage::{FileSystemUsage, Tally, allocated, bytes_below};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -123,6 +124,10 @@ impl Holder for AgentSpace {
         let mut released = self.released.lock().unwrap_or_else(PoisonError::into_inner);
         released.extract_if(.., |id| roots.path(*id) == file.path).count() > 0
     }
+
+    fn give_up(&mut self, file: &Disposable, _: Reason) -> io::Result<()> {
+        delete(file)
+    }
 }
 
 /// Finds the root images of recordings or snapshots, and reads each of these files only once.
@@ -151,7 +156,15 @@ pub fn unneeded_images(roots: &Roots, needed: &BTreeSet<RootId>) -> Vec<Disposab
     let needed: BTreeSet<PathBuf> = needed.iter().map(|id| roots.path(*id)).collect();
     let mut images = files_in(roots.directory(), Kind::Images, |name| name.ends_with(".img"));
     images.retain(|image| !needed.contains(&image.path) && image.time.elapsed().is_ok_and(|age| age >= IMAGE_GRACE));
+    images.iter_mut().for_each(|image| image.bytes = links::share(&image.path));
     images
+}
+
+/// Deletes a file that gives way. An image takes its links to its bases along.
+pub fn delete(file: &Disposable) -> io::Result<()> {
+    remove(&file.path)?;
+    file.path.parent().filter(|_| file.kind == Kind::Images).into_iter().for_each(links::delete_unused);
+    Ok(())
 }
 
 /// The regular files in a directory that have such a name.

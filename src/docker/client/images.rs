@@ -122,7 +122,7 @@ impl Engine {
 fn output_of(arguments: &[&str], scratch: &Path) -> anyhow::Result<Data> {
     let file = tempfile::tempfile_in(scratch).with_context(|| scratch.display().to_string())?;
     printed(arguments, Command::new("docker").args(arguments).stdin(Stdio::null()).stdout(file.try_clone()?).output())?;
-    Ok(Data::Part { length: file.metadata()?.len(), file: file.into(), offset: 0 })
+    Ok(Data::Part { length: file.metadata()?.len(), file: std::sync::Arc::new(file.into()), offset: 0 })
 }
 
 /// The hash and the length of what is written to it.

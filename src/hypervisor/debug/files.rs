@@ -44,7 +44,7 @@ impl Image {
     fn open(id: RootImageId) -> anyhow::Result<Self> {
         let mapping = root_image::find(id)?;
         // The bytes of the files are read from the mapping.
-        let tree = erofs::read(mapping.contents(), &Arc::new(File::open("/dev/null")?))?;
+        let tree = erofs::read(mapping.contents(), &Arc::new(File::open("/dev/null")?.into()))?;
         Ok(Image { mapping, tree })
     }
 

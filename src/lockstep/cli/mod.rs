@@ -342,6 +342,8 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     }
     lockstep_testbed::process::IS_THE_PROGRAM.store(true, std::sync::atomic::Ordering::Relaxed);
     backend::settle(cli.backend, cli.command.guests()?)?;
+    // The stubs of the other back end get an image's file, and must see no other guest's.
+    lockstep_image::delta::borrow_only_if(|| Backend::current() == Backend::Kvm);
     let end = match cli.command {
         Command::Run(args) => run::run(args),
         Command::Record(args) => record::record(args),

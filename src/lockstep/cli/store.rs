@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use lockstep_cluster::files::space::{ImagesOfLogs, unneeded_images};
+use lockstep_cluster::files::space::{ImagesOfLogs, delete, unneeded_images};
 use lockstep_cluster::records::replica_entry::reachable;
 use lockstep_health::web::{Metrics, Report, Source};
 use lockstep_hypervisor::host::machine_log::replayer::WithImages;
@@ -26,7 +26,7 @@ use lockstep_store::machine_log::archive::Archive;
 use lockstep_store::machine_log::keeper::Policy;
 use lockstep_store::machine_log::retention::{Retention, newest_snapshots, own_images};
 use lockstep_store::nbd::protocol;
-use lockstep_store::space::reclaim::{Disposable, Holder, Reclaimer};
+use lockstep_store::space::reclaim::{Disposable, Holder, Reason, Reclaimer};
 use lockstep_store::space::{self, Limits};
 use lockstep_store::wire::DiskHealth;
 use lockstep_transport::Service;
@@ -197,6 +197,10 @@ impl Holder for OwnImages {
     fn list(&mut self) -> Vec<Disposable> {
         let Ok(snapshots) = newest_snapshots(&self.data) else { return Vec::new() };
         unneeded_images(&Roots::at(own_images(&self.data)), &self.of_snapshots.of(snapshots))
+    }
+
+    fn give_up(&mut self, file: &Disposable, _: Reason) -> std::io::Result<()> {
+        delete(file)
     }
 }
 

@@ -6,7 +6,6 @@
 //! An image that was [opened](open) by its path stays open. One that [`find`] has opened is closed with its last user.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
@@ -14,6 +13,7 @@ use std::ptr::NonNull;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use lockstep_abi::root_image::{MAGIC, SUPERBLOCK};
+use lockstep_image::delta::DeltaFile;
 use lockstep_image::integrity;
 use lockstep_image::roots::Roots;
 use nix::sys::mman::{MapFlags, ProtFlags, mmap, mprotect, munmap};
@@ -64,8 +64,7 @@ pub enum RootImageError {
 pub struct RootImage {
     start: NonNull<std::ffi::c_void>,
     id: RootImageId,
-    /// For the processes of the back end `process`, which map it too.
-    file: File,
+    file: DeltaFile,
 }
 
 // SAFETY: the mapping is read-only and belongs to this value alone.
@@ -135,8 +134,8 @@ pub fn keep(image: Arc<RootImage>) {
 
 fn load(path: &Path) -> Result<RootImage, RootImageError> {
     let read = |source| RootImageError::Read { path: path.into(), source };
-    let file = File::open(path).map_err(read)?;
-    let bytes = file.metadata().map_err(read)?.len();
+    let file = DeltaFile::open(path).map_err(read)?;
+    let bytes = file.length().map_err(read)?;
     let length = NonZero::new(bytes as usize).filter(|_| bytes.is_multiple_of(BLOCK));
     let expected = integrity::expected_digest(path);
     let invalid = || match expected {
@@ -147,7 +146,7 @@ fn load(path: &Path) -> Result<RootImage, RootImageError> {
     if image.contents()[SUPERBLOCK..][..4] != MAGIC {
         return Err(invalid());
     }
-    image.id.digest = integrity::digest_of(&image.file, || Ok(xxh3_128(image.contents()))).map_err(read)?;
+    image.id.digest = integrity::digest_of(image.file.own(), || Ok(xxh3_128(image.contents()))).map_err(read)?;
     let id = image.id;
     if expected.is_some_and(|digest| digest != id.digest) {
         return Err(invalid());
@@ -200,17 +199,29 @@ pub fn find(id: RootImageId) -> Result<Arc<RootImage>, RootImageError> {
 
 impl RootImage {
     /// Its digest is left to the caller.
-    fn map(file: File, length: NonZero<usize>) -> io::Result<Self> {
+    fn map(file: DeltaFile, length: NonZero<usize>) -> io::Result<Self> {
+        let (rights, flags) = (ProtFlags::PROT_READ, MapFlags::MAP_PRIVATE);
         // SAFETY: a new mapping of a file, which no other code uses.
-        let start = unsafe { mmap(None, length, ProtFlags::PROT_READ, MapFlags::MAP_PRIVATE, &file, 0) }?;
-        Ok(RootImage { start, id: RootImageId { bytes: length.get() as u64, digest: 0 }, file })
+        let start = unsafe { mmap(None, length, rights, flags, file.own(), 0) }?;
+        let image = RootImage { start, id: RootImageId { bytes: length.get() as u64, digest: 0 }, file };
+        for piece in image.file.pieces(0..image.id.bytes) {
+            // Reading a mapping beyond the end of its file would raise SIGBUS.
+            if piece.file.metadata()?.len() < piece.part.end {
+                return Err(integrity::damaged());
+            }
+            let address = NonZero::new((image.address() + piece.start) as usize);
+            let bytes = NonZero::new(piece.bytes() as usize).expect("no piece is empty");
+            // SAFETY: this replaces pages of the new mapping.
+            unsafe { mmap(address, bytes, rights, flags | MapFlags::MAP_FIXED, piece.file, piece.part.start as i64) }?;
+        }
+        Ok(image)
     }
 
     /// The image of the same files without rewritten programs, if that is the `wanted` one.
     fn without_appendix(&self, wanted: RootImageId) -> Option<Self> {
         let bytes = lockstep_image::erofs::file_system(self.contents());
         (bytes.len() as u64 == wanted.bytes && xxh3_128(bytes) == wanted.digest).then_some(())?;
-        let mut image = Self::map(self.file.try_clone().ok()?, NonZero::new(bytes.len())?).ok()?;
+        let mut image = Self::map(self.file.clone(), NonZero::new(bytes.len())?).ok()?;
         image.id = wanted;
         Some(image)
     }
@@ -221,7 +232,7 @@ impl RootImage {
     }
 
     /// Its file, open for reading.
-    pub(super) fn file(&self) -> &File {
+    pub(crate) fn file(&self) -> &DeltaFile {
         &self.file
     }
 

@@ -72,7 +72,7 @@ pub trait Holder: Send + 'static {
 
 /// Deletes a file, unless somebody else has. A VM's process may have replaced its directory by a symbolic link, which is
 /// not followed.
-fn remove(path: &Path) -> io::Result<()> {
+pub fn remove(path: &Path) -> io::Result<()> {
     let (directory, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
     let directory = open(directory, OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty());
     match directory.and_then(|directory| unlinkat(directory, name, UnlinkatFlags::NoRemoveDir)) {

@@ -90,11 +90,12 @@ pub fn allocated(file: &fs::Metadata) -> u64 {
     file.blocks() * 512
 }
 
-/// The bytes that the files at and below `path` take. Symbolic links are not followed.
+/// The bytes that the files at and below `path` take. Symbolic links are not followed, and the hard links of a file
+/// share its bytes.
 pub fn bytes_below(path: &Path) -> u64 {
     fn walk(path: &Path, levels: u32) -> u64 {
         match path.symlink_metadata() {
-            Ok(found) if !found.is_dir() => allocated(&found),
+            Ok(found) if !found.is_dir() => allocated(&found) / found.nlink().max(1),
             Ok(_) if levels > 0 => {
                 fs::read_dir(path).into_iter().flatten().flatten().map(|entry| walk(&entry.path(), levels - 1)).sum()
             }

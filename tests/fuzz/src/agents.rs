@@ -65,7 +65,7 @@ pub fn client(bytes: &[u8]) {
                 assert!(listed.iter().all(|file| !file.name.contains('/') && !file.name.starts_with('.')));
             }
             1 => drop(wait(files::fetch(&address, (logs, "name"), 0, &file, |_, _| ()))),
-            _ => drop(wait(files::put(&address, 7, file, |_, _| ()))),
+            _ => drop(wait(files::put(&address, 7, file.into(), |_, _| ()))),
         }
     });
 }

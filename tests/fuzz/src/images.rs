@@ -23,7 +23,7 @@ fn look_at(files: &Tree) {
 
 /// A root image.
 pub fn erofs(bytes: &[u8]) {
-    let file = Arc::new(in_memory(bytes));
+    let file = Arc::new(in_memory(bytes).into());
     if let Ok(files) = root_image::read(bytes, &file) {
         look_at(&files);
     }
@@ -32,7 +32,7 @@ pub fn erofs(bytes: &[u8]) {
 /// An archive or a container image, as `lockstep image make` takes them.
 pub fn tar(bytes: &[u8]) {
     let scratch = Path::new("/dev/shm");
-    let data = Data::Part { file: Arc::new(in_memory(bytes)), offset: 0, length: bytes.len() as u64 };
+    let data = Data::Part { file: Arc::new(in_memory(bytes).into()), offset: 0, length: bytes.len() as u64 };
     let mut files = Tree::default();
     if archive::unpack(&mut files, &data, false, scratch).is_ok() {
         let _ = container::unpack(&files, scratch);

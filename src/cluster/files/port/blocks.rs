@@ -10,6 +10,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use lockstep_image::blocks::{Assembly, Hashes, Selected, Selection};
+use lockstep_image::delta::DeltaFile;
 use lockstep_image::roots::{RootId, Roots};
 use lockstep_transport::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -62,7 +63,7 @@ fn counting(bytes: u64, mut progress: impl FnMut(u64, u64)) -> impl FnMut(&[u8])
 /// The sender's part. `progress` gets the bytes of blocks so far, and how many are sent in all.
 pub(super) async fn offer(
     stream: &mut Stream,
-    image: File,
+    image: DeltaFile,
     bytes: u64,
     hashes: &Hashes,
     progress: impl FnMut(u64, u64),
@@ -85,7 +86,7 @@ pub(super) async fn take(
     let assembly = working(stream, blocking(move || Ok(Assembly::plan(roots, id, hashes)))).await?;
     let missing = assembly.missing();
     send_list(stream, &missing.0).await?;
-    let blocks = Selected::new(file.try_clone()?, id.bytes, missing);
+    let blocks = Selected::new(file.try_clone()?.into(), id.bytes, missing);
     let length = blocks.length();
     receive_file(stream, length, blocks, counting(length, progress)).await?;
     Ok(assembly)

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use lockstep_image::blocks::{Hashes, MOST_BYTES};
+use lockstep_image::delta::DeltaFile;
 use lockstep_image::roots::{RootId, Roots};
+use lockstep_image::tree::Part;
 use lockstep_store::space::usage::FileSystemUsage;
 use lockstep_transport::{Service, Stream};
 use tokio::sync::OnceCell;
@@ -87,10 +89,10 @@ pub async fn report(address: &str) -> Result<HostReport, FilesError> {
 pub async fn put(
     address: &str,
     digest: u128,
-    image: File,
+    image: DeltaFile,
     mut progress: impl FnMut(u64, u64),
 ) -> Result<(), FilesError> {
-    let bytes = image.metadata()?.len();
+    let bytes = image.length()?;
     let (mut stream, mut last) = ask(address, Request::PutImage(image_name(digest), bytes)).await?;
     if let Answer::Ready = last {
         let mut done = 0;
@@ -98,7 +100,7 @@ pub async fn put(
             done += piece.len() as u64;
             progress(done, bytes);
         };
-        send_file(image, bytes, &mut stream, sent).await?;
+        send_file(Part::new(Box::new(image), 0, bytes), bytes, &mut stream, sent).await?;
         last = answer(&mut stream).await?;
     }
     if let Answer::Stored = last { Ok(()) } else { Err(FilesError::NoAgent) }
@@ -122,9 +124,9 @@ impl Outgoing {
         Outgoing { path: path.into(), id, hashes: OnceCell::new() }
     }
 
-    fn open(&self) -> io::Result<File> {
+    fn open(&self) -> io::Result<DeltaFile> {
         let naming = |error: io::Error| format!("cannot read {}: {error}", self.path.display());
-        File::open(&self.path).map_err(|error| io::Error::new(error.kind(), naming(error)))
+        DeltaFile::open(&self.path).map_err(|error| io::Error::new(error.kind(), naming(error)))
     }
 
     async fn hashes(&self) -> io::Result<&Hashes> {

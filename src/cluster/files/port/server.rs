@@ -1,7 +1,7 @@
 //! Serves an agent's port.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Seek, SeekFrom};
+use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,9 @@ use std::time::UNIX_EPOCH;
 
 use lockstep_image::blocks::{Hashes, MOST_BYTES};
 use lockstep_image::cache;
+use lockstep_image::delta::DeltaFile;
 use lockstep_image::roots::{RootId, Roots};
+use lockstep_image::tree::Part;
 use lockstep_machine::machine::root_index;
 use lockstep_os::task;
 use lockstep_store::space::FileSystem;
@@ -154,10 +156,11 @@ async fn answer(
         }
         Request::Fetch(directory, name, from) => {
             let data = data.to_owned();
-            match blocking(move || open_served(&data, &directory, &name, from)).await {
-                Ok((file, bytes)) => {
+            match blocking(move || open_served(&data, &directory, &name)).await {
+                Ok((file, length)) => {
+                    let bytes = length.saturating_sub(from);
                     send(stream, &Answer::Follows(bytes)).await?;
-                    return send_file(file, bytes, stream, |_| ()).await;
+                    return send_file(Part::new(Box::new(file), from, bytes), bytes, stream, |_| ()).await;
                 }
                 Err(error) if error.kind() == ErrorKind::NotFound => Ok(Answer::Missing),
                 Err(error) => Err(error),
@@ -166,7 +169,7 @@ async fn answer(
         Request::FetchBlocks(name) => {
             let data = data.to_owned();
             let open = move || {
-                let (file, bytes) = open_served(&data, &Directory::Images, &name, 0)?;
+                let (file, bytes) = open_served(&data, &Directory::Images, &name)?;
                 check_size(bytes)?;
                 let stored = Hashes::stored(&Directory::Images.path(&data).join(name), bytes);
                 Ok((stored.map_or_else(|| Hashes::of(&file, bytes), Ok)?, file, bytes))
@@ -221,31 +224,27 @@ fn list(path: &Path) -> io::Result<Vec<Listed>> {
     Ok(files)
 }
 
-fn open_served(data: &Path, directory: &Directory, name: &str, from: u64) -> io::Result<(File, u64)> {
-    match open_from(&directory.path(data), name, from) {
-        Err(error) if error.kind() == ErrorKind::NotFound && *directory == Directory::Images => {
-            open_used_image(data, name, from)
-        }
-        opened => opened,
-    }
+/// Opens a file. Also returns its length.
+fn open_served(data: &Path, directory: &Directory, name: &str) -> io::Result<(DeltaFile, u64)> {
+    let path = directory.path(data);
+    let file = match (open_file(&path, name), directory) {
+        (Ok(file), Directory::Images) => DeltaFile::of(file, &path.join(name))?,
+        (Err(error), Directory::Images) if error.kind() == ErrorKind::NotFound => open_used_image(data, name)?,
+        (opened, _) => opened?.into(),
+    };
+    file.length().map(|bytes| (file, bytes))
 }
 
-/// Opens a file at an offset. Also returns how many bytes follow.
-fn open_from(directory: &Path, name: &str, from: u64) -> io::Result<(File, u64)> {
+fn open_file(directory: &Path, name: &str) -> io::Result<File> {
     // Opening a named pipe would wait for its writer.
     let flags = OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
-    let mut file = File::from(openat(open_directory(directory)?, name, flags, Mode::empty())?);
-    let found = file.metadata()?;
-    if !found.is_file() {
-        return Err(ErrorKind::NotFound.into());
-    }
-    let from = file.seek(SeekFrom::Start(from.min(found.len())))?;
-    Ok((file, found.len() - from))
+    let file = File::from(openat(open_directory(directory)?, name, flags, Mode::empty())?);
+    if file.metadata()?.is_file() { Ok(file) } else { Err(ErrorKind::NotFound.into()) }
 }
 
 /// Opens an image that a VM of this host has used although it is not in [`Directory::Images`]: one that was named with
 /// `--root`. Its file may have been replaced since.
-fn open_used_image(data: &Path, name: &str, from: u64) -> io::Result<(File, u64)> {
+fn open_used_image(data: &Path, name: &str) -> io::Result<DeltaFile> {
     let index = cache::directory().unwrap_or_else(|| data.join(cache::BELOW_CACHE_HOME)).join(cache::INDEX);
     let digest = name.strip_suffix(".img").and_then(|digest| u128::from_str_radix(digest, 16).ok());
     let digest = digest.ok_or(ErrorKind::NotFound)?;
@@ -253,7 +252,7 @@ fn open_used_image(data: &Path, name: &str, from: u64) -> io::Result<(File, u64)
     let path = root_index::paths(&index, digest).into_iter().find(is_intact).ok_or(ErrorKind::NotFound)?;
     let (directory, name) =
         path.parent().zip(path.file_name().and_then(|name| name.to_str())).ok_or(ErrorKind::NotFound)?;
-    open_from(directory, name, from)
+    DeltaFile::of(open_file(directory, name)?, &path)
 }
 
 /// The directory and the identity of an image that is put.

@@ -56,7 +56,7 @@ fn list(directory: &Path) -> Vec<(SnapshotFiles, PartFile, Version)> {
 }
 
 async fn read(opened: UncachedFile, file: &PartFile) -> Result<(), TransferError> {
-    match opened.hash_slowly(file.part.bytes()).await.map_err(TransferError::File)? {
+    match opened.hash_slowly(0..file.part.bytes(), Box::default()).await.map_err(TransferError::File)? {
         Some(hash) if hash.digest() != file.part.checksum() => Err(TransferError::Damaged),
         Some(_) | None => Ok(()),
     }

@@ -98,11 +98,12 @@ pub(crate) struct Stubs {
 
 /// The file of a root image, from which stubs can execute.
 fn executable(root: &RootImage) -> io::Result<File> {
-    let (file, rights) = (root.file().try_clone()?, libc::PROT_READ | libc::PROT_EXEC);
-    if MmapRegion::<()>::build(Some(FileOffset::new(file.try_clone()?, 0)), 4096, rights, libc::MAP_SHARED).is_ok() {
+    let (file, rights) = (root.file().own().try_clone()?, libc::PROT_READ | libc::PROT_EXEC);
+    let mapped = MmapRegion::<()>::build(Some(FileOffset::new(file.try_clone()?, 0)), 4096, rights, libc::MAP_SHARED);
+    if root.file().is_whole() && mapped.is_ok() {
         return Ok(file);
     }
-    // Its file system is mounted `noexec`.
+    // Its file system is mounted `noexec`. Or it is a delta, whose bases may have the files of other guests.
     let mut copy = spawner::create_file(root.id().bytes)?;
     copy.write_all(root.contents()).map(|()| copy)
 }
