@@ -73,6 +73,36 @@ fn a_file_is_in_backups_and_rollbacks() {
 }
 
 #[test]
+fn a_journal_stays_only_with_the_state_of_the_file_that_it_was_written_for() {
+    let project = project("");
+    let user = &project.0;
+    define(user, &["app: volumes: [./db:/db, v:/v]", "other: volumes: [v:/v]"]);
+    user.write("db", "seed\n");
+    user.gets("compose up -d");
+    says(user, "app", "echo commit >/db-wal");
+    user.write("db", "mine\n");
+    user.gets("compose restart app");
+    assert_eq!(says(user, "app", "cat /db*"), "seed commit", "the service's change is in its journal");
+
+    says(user, "app", "echo row >>/db");
+    for command in ["restart app", "stop", "start", "kill", "up -d"] {
+        user.gets(&format!("compose {command}"));
+    }
+    assert_eq!(says(user, "app", "cat /db*; sync"), "seed row commit");
+
+    define(user, &["app: volumes: [./db:/db, v:/v]", "other: volumes: [v:/v], environment: [A=1]"]);
+    user.gets("compose up -d");
+    says(user, "app", "echo later >>/db; echo next >/db-wal");
+    user.gets("compose rollback");
+    assert_eq!(says(user, "app", "cat /db*; echo last >/db-wal"), "seed row", "the file is older than the journal");
+
+    user.gets("compose stop app");
+    user.gets("compose cp ./db app:/db");
+    user.gets("compose start app");
+    assert_eq!(says(user, "app", "cat /db*"), "mine");
+}
+
+#[test]
 fn services_share_a_file_only_in_one_vm_and_never_start_on_a_stale_copy() {
     let project = project("");
     let user = &project.0;

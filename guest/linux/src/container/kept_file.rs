@@ -18,6 +18,7 @@ use lockstep_runtime::report;
 use lockstep_runtime::single::Single;
 use siphasher::sip128::{Hasher128, SipHasher13};
 
+use super::journals::{self, JOURNALS};
 use crate::errno::{Answer, EINVAL, ENOENT};
 use crate::fs::files::{Open, Regular};
 use crate::fs::{Attributes, Change, Condition, Dentry, RenameMode, TYPE, mode};
@@ -32,8 +33,6 @@ const FILE: &[u8] = b"file";
 const BASE: &[u8] = b"base";
 /// A file until it is complete.
 const PARTIAL: &[u8] = b"partial";
-/// SQLite's journals. A host that saves the file from a guest of release 0.8 adds them, with these ends of their names.
-const JOURNALS: [&[u8]; 2] = [b"-wal", b"-journal"];
 const MAX_BASE_BYTES: usize = 256;
 const PIECE_BYTES: usize = 64 << 10;
 
@@ -135,8 +134,9 @@ pub fn set_base(volume: &Rc<Dentry>, digest: u128) -> Answer<()> {
     replace(volume, BASE, |base| append_to(base)?(new.as_bytes()))
 }
 
-/// Brings what the user has changed in `given` into the volume, unless the program has changed the same.
-fn merge(volume: &Rc<Dentry>, given: &Rc<Dentry>, path: &[u8]) -> Answer<()> {
+/// Brings what the user has changed in `given` into the volume, unless the program has changed the same. With
+/// `has_journal`, the program's changes may not have reached its file yet.
+fn merge(volume: &Rc<Dentry>, given: &Rc<Dentry>, path: &[u8], has_journal: bool) -> Answer<()> {
     let (record, digest) = (record(volume)?, |file: &Rc<Dentry>| digest(file).map(|digest| format!("{digest:032x}")));
     let (old_digest, old_access) = record.split_once('\n').unwrap_or_default();
     let (found, mut new_digest) = (given.node.attributes(), digest(given)?);
@@ -145,7 +145,7 @@ fn merge(volume: &Rc<Dentry>, given: &Rc<Dentry>, path: &[u8]) -> Answer<()> {
         Some(_) if new_digest == old_digest => {}
         Some(file) => match digest(&file)? {
             own if own == new_digest => {}
-            own if own == old_digest => replace(volume, FILE, |new| copy(given, new))?,
+            own if own == old_digest && !has_journal => replace(volume, FILE, |new| copy(given, new))?,
             _ => {
                 report!("linux: {} keeps what was written to it, instead of the host's version", user::text(path));
                 new_digest = old_digest.into();
@@ -164,8 +164,8 @@ fn merge(volume: &Rc<Dentry>, given: &Rc<Dentry>, path: &[u8]) -> Answer<()> {
     }
 }
 
-/// The file to mount at `path`. `given` is the user's version.
-pub(super) fn provide(volume: &Rc<Dentry>, given: &Rc<Dentry>, path: &[u8]) -> Answer<Rc<Dentry>> {
+/// The file to mount at `path` below `root`. `given` is the user's version.
+pub(super) fn provide(volume: &Rc<Dentry>, given: &Rc<Dentry>, root: &Rc<Dentry>, path: &[u8]) -> Answer<Rc<Dentry>> {
     let (choices, system) = (CHOICES.borrow_mut().get_or_insert_default().clone(), volume.node.attributes().system);
     let Attributes { mode, user, group, .. } = given.node.attributes();
     let version = format!("{} {mode} {user} {group}", digest(given)?);
@@ -173,9 +173,12 @@ pub(super) fn provide(volume: &Rc<Dentry>, given: &Rc<Dentry>, path: &[u8]) -> A
         Some(None) => None,
         known => Some(known.is_some_and(|known| known.as_ref() == Some(&version))),
     });
-    if !is_done {
+    let check_journals = || journals::drop_foreign(existing(volume, FILE)?.as_deref(), root, path);
+    if is_done {
+        check_journals()?;
+    } else {
         choices.merged.borrow_mut().insert(system, None);
-        let merged = merge(volume, given, path);
+        let merged = check_journals().and_then(|has_journal| merge(volume, given, path, has_journal));
         match merged {
             Ok(()) => choices.merged.borrow_mut().insert(system, Some(version)),
             Err(_) => choices.merged.borrow_mut().remove(&system),
@@ -186,20 +189,8 @@ pub(super) fn provide(volume: &Rc<Dentry>, given: &Rc<Dentry>, path: &[u8]) -> A
     volume.child(FILE)
 }
 
-/// Deletes the [`JOURNALS`] beside the `file` at `path`, if that was written after the layer with them was saved. That is
-/// so when the VM was lost, and SQLite would put their old pages into the newer database.
-pub(super) fn drop_stale_journals(file: &Dentry, root: &Rc<Dentry>, path: &[u8], saved_ns: u64) -> Answer<()> {
-    let [_, modified_ns, changed_ns] = file.node.attributes().times_ns;
-    for beside in JOURNALS.map(|end| [path, end].concat()) {
-        let is_in_layer = paths::find(root, &beside, false).is_ok_and(|journal| journal.shares_mount(root));
-        if is_in_layer && modified_ns.min(changed_ns) > saved_ns {
-            names::unlink(root, &beside, false)?;
-        }
-    }
-    Ok(())
-}
-
-/// Moves the [`JOURNALS`] that the volume has beside the file at `path`, where the program had them.
+/// Moves the [`JOURNALS`] that the volume has beside the file at `path`, where the program had them. A host adds them when
+/// it saves the file from a guest that keeps no layers.
 pub(super) fn hand_over_journals(volume: &Rc<Dentry>, root: &Rc<Dentry>, path: &[u8]) -> Answer<()> {
     for end in JOURNALS {
         let name = [FILE, end].concat();

@@ -7,13 +7,11 @@ use alloc::collections::BTreeMap;
 use alloc::rc::{Rc, Weak};
 use alloc::string::String;
 use alloc::vec::Vec;
-use core::cell::Cell;
 
 use lockstep_runtime::report;
 use lockstep_runtime::single::Single;
 
 use super::{Settings, layer_format};
-use crate::clock;
 use crate::errno::{self, Answer, ENODEV};
 use crate::fs::hidden::{self, Reader, SavedPages};
 use crate::fs::image::Image;
@@ -37,8 +35,6 @@ pub struct Layer {
     pub image: Option<Image>,
     /// Its root directory.
     pub root: Rc<dyn Node>,
-    /// When it was saved, if it was loaded and its container has not run since.
-    pub(super) saved_ns: Cell<Option<u64>>,
     owner: Rc<Owner>,
 }
 
@@ -55,6 +51,13 @@ pub fn delete_others(names: &[String]) {
     let _ = hidden::get().map(|hidden| hidden.retain(|saved, _| names.iter().any(|name| name.as_bytes() == saved)));
 }
 
+/// Deletes the layer of a container that is gone for good, whether or not it has run since the boot.
+pub fn discard(name: &str) {
+    OPEN.borrow_mut().remove(name);
+    // If the volume cannot be read, no later container gets the layer either.
+    let _ = hidden::get().map(|hidden| hidden.retain(|saved, _| saved != name.as_bytes()));
+}
+
 /// Saves the layers that have changed. After a failure, the next boot finds their earlier states.
 pub fn save_all() -> Answer<()> {
     let Some(hidden) = hidden::get() else { return Ok(()) };
@@ -63,7 +66,6 @@ pub fn save_all() -> Answer<()> {
     let saved = hidden.save(|saver| {
         let mut add = |layer: &Rc<Layer>| {
             saver.add((layer.name.as_bytes(), &layer.instance), &layer.owner, |to| {
-                to.number(layer.saved_ns.get().unwrap_or_else(clock::wall_ns))?;
                 difference::describe(&layer.root, |record| layer_format::write(to, record))
             })
         };
@@ -79,7 +81,7 @@ pub fn save_all() -> Answer<()> {
 impl Layer {
     fn new(name: &str, instance: Vec<u8>, number: u64, image: Option<Image>, owner: Rc<Owner>) -> Rc<Self> {
         let root = fs::memory::layer(number, image.clone(), owner.clone());
-        Rc::new(Layer { name: name.into(), instance, image, root, saved_ns: Cell::new(None), owner })
+        Rc::new(Layer { name: name.into(), instance, image, root, owner })
     }
 
     /// One that is not kept, with this number of a file system.
@@ -106,7 +108,6 @@ impl Layer {
     }
 
     fn load(&self, from: &mut Reader, saved: &SavedPages) -> Answer<()> {
-        self.saved_ns.set(Some(from.number()?));
         let mut builder = Builder::new(&self.root)?;
         loop {
             if let Some((pages, contents)) = builder.apply(layer_format::read(from, saved, &self.owner)?)? {
@@ -122,20 +123,12 @@ impl Layer {
     pub fn rebase(&self, image: Image) -> Answer<Rc<Self>> {
         hidden::make_room(fs::memory::bytes_of_names(&self.root));
         let layer = Self::new(&self.name, self.instance.clone(), system::unique(), Some(image), self.owner.clone());
-        layer.saved_ns.set(self.saved_ns.get());
         let (mut builder, mut moves) = (Builder::new(&layer.root)?, Vec::new());
         self.generate(|| {
             difference::describe(&self.root, |record| builder.apply(record).map(|taken| moves.extend(taken)))?;
             moves.iter().for_each(|(pages, contents)| pages.take_over(&contents.pages, contents.base_bytes));
             Ok(layer.register())
         })
-    }
-
-    /// Its container is gone for good.
-    pub fn discard(&self) {
-        OPEN.borrow_mut().remove(&self.name);
-        // The list of layers was read when this one was opened, so this cannot fail.
-        let _ = hidden::get().map(|hidden| hidden.retain(|saved, _| saved != self.name.as_bytes()));
     }
 
     /// Whether it outlasts the machine.

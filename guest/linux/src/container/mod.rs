@@ -22,6 +22,7 @@
 //! | `oom_score_adj=` | that of its processes |
 //! | `stop=` | the number of its stop signal |
 
+pub mod journals;
 pub mod kept_file;
 pub mod layer;
 mod layer_format;
@@ -133,6 +134,14 @@ impl Container {
         self.layer.generate(|| self.mount_and_name())
     }
 
+    /// Call it when its processes no longer write. See [`journals`].
+    pub fn mark_journals(&self) {
+        for setting in self.settings.all("keep") {
+            let [_, _, _, path] = fields(&setting);
+            journals::mark(&self.root, path);
+        }
+    }
+
     fn mount_and_name(&self) -> Answer<()> {
         let (settings, root, mut numbers) = (&self.settings, &self.root, system::TMPFS);
         let numbers = core::iter::from_fn(|| if self.is_machine { numbers.next() } else { Some(system::unique()) });
@@ -142,8 +151,7 @@ impl Container {
             false => mounts.share_volumes(settings)?,
         }
         mounts.mount_before(None)?;
-        mounts.mount_kept_files(self.layer.saved_ns.get())?;
-        self.layer.saved_ns.take();
+        mounts.mount_kept_files()?;
         // It gets the host name of the distribution, because `/etc/hosts` has it.
         if let Some([name, ..]) = accounts::table(root, b"/etc/hostname")?.first().map(Vec::as_slice) {
             names::HOST.set(name.trim_ascii());

@@ -233,9 +233,8 @@ impl<'a> Mounts<'a> {
         Ok(())
     }
 
-    /// Mounts the files that volumes keep. They come last, because they may be inside any other mount. `saved_ns`: when
-    /// the layer was saved, if it was just loaded.
-    pub fn mount_kept_files(&mut self, saved_ns: Option<u64>) -> Answer<()> {
+    /// Mounts the files that volumes keep. They come last, because they may be inside any other mount.
+    pub fn mount_kept_files(&mut self) -> Answer<()> {
         for (setting, given) in core::mem::take(&mut self.kept) {
             let [slot, access, _, path] = fields(&setting);
             let mut mount = || {
@@ -244,12 +243,11 @@ impl<'a> Mounts<'a> {
                 if place.is_directory() {
                     return Err(ENOTDIR);
                 }
-                let mounted = place.bind(&kept_file::provide(&volume, &given, path)?);
+                let mounted = place.bind(&kept_file::provide(&volume, &given, self.root, path)?);
                 if access == b"ro" {
                     self.read_only.push(mounted);
                     return Ok(());
                 }
-                saved_ns.map_or(Ok(()), |ns| kept_file::drop_stale_journals(&mounted, self.root, path, ns))?;
                 kept_file::hand_over_journals(&volume, self.root, path)
             };
             mount()

@@ -98,10 +98,11 @@ pub(super) fn shut_down() {
 /// Ends the containers whose grace is over, so that their volumes and layers are of one moment.
 fn kill_and_save() -> Answer<()> {
     shut_down();
-    for container in members().iter().filter_map(|member| member.container.borrow().clone()) {
-        container.namespace.processes().iter().for_each(|process| process.end(SIGKILL));
-    }
-    fs::volume::sync().and(layer::save_all())
+    let running = Vec::from_iter(members().iter().filter_map(|member| member.container.borrow().clone()));
+    running.iter().flat_map(|container| container.namespace.processes()).for_each(|process| process.end(SIGKILL));
+    let synced = fs::volume::sync();
+    running.into_iter().for_each(|container| container.mark_journals());
+    synced.and(layer::save_all())
 }
 
 /// The first process of a container has ended with this exit status. Its sockets are still open.

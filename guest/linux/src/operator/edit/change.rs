@@ -9,6 +9,7 @@ use lockstep_abi::edit::{Outcome, Request, Rule};
 use lockstep_abi::exec::tree::PIECE_MAX;
 
 use super::place::{Place, unprotected, version};
+use crate::container::journals::JOURNALS;
 use crate::container::kept_file;
 use crate::errno::{Answer, EEXIST, EINVAL, ENAMETOOLONG, ENOENT, ENOTDIR, ENXIO, ETXTBSY};
 use crate::fs::files::{Open, Regular};
@@ -23,8 +24,6 @@ use crate::{clock, process, sched};
 /// How long programs get to finish reading the old contents. One that takes longer keeps the file open for good.
 const READERS_TIMEOUT_NS: u64 = 500_000_000;
 const READERS_POLL_NS: u64 = 5_000_000;
-/// The ends of the names of the journals that databases keep beside their files.
-const JOURNALS: [&[u8]; 3] = [b"-wal", b"-journal", b".wal"];
 
 /// Reads the contents of a request to their end, also after `take` has failed. The inner result says whether they are
 /// valid.

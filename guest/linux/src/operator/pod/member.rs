@@ -14,7 +14,7 @@ use lockstep_abi::streams::Health;
 
 use super::{members, pod, publish, until, until_time};
 use crate::container::settings::parse;
-use crate::container::{Container, Definition, Layer};
+use crate::container::{Container, Definition, Layer, layer};
 use crate::memory::user;
 use crate::operator::health;
 use crate::{clock, net};
@@ -222,6 +222,7 @@ impl Member {
     pub fn retire(&self, grace_ns: u64) {
         self.is_retired.set(true);
         self.stop(grace_ns);
-        self.layer.take().inspect(|layer| layer.discard());
+        layer::discard(&self.name);
+        self.layer.take();
     }
 }

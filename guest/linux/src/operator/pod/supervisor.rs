@@ -12,7 +12,7 @@ use lockstep_runtime::single::Single;
 
 use super::{Member, member, pod, until, until_time};
 use crate::container::settings::fields;
-use crate::container::{Container, Definition, Layer};
+use crate::container::{Container, Definition, Layer, layer};
 use crate::errno::{self, Answer};
 use crate::fs::files::Open;
 use crate::fs::{self, Context, system};
@@ -160,7 +160,7 @@ impl Member {
         if needs_sync && let Err(error) = fs::volume::sync() {
             say(&format!("cannot write the volumes: {}", errno::name(error)));
         }
-        self.container.take();
+        self.container.take().inspect(|container| container.mark_journals());
         self.change(|status| status.conflict = conflict);
         exit_status
     }
@@ -176,7 +176,7 @@ impl Member {
             Some(old) if old.instance == instance => old.rebase(image)?,
             other => {
                 self.layer.take();
-                other.inspect(|old| old.discard());
+                other.inspect(|_| layer::discard(&self.name));
                 Layer::open(&self.name, instance, image)?
             }
         };
