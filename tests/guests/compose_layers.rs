@@ -128,6 +128,34 @@ fn files_live_as_long_as_their_container() {
 }
 
 #[test]
+fn a_service_that_is_removed_while_it_is_stopped_loses_its_saved_files() {
+    let project = project("");
+    let user = &project.0;
+    let services = ["a: volumes: [v:/v]", "b: volumes: [v:/v]", "c: volumes: [v:/v]"];
+    define(user, &services);
+    user.gets("compose up -d");
+    says(user, "c", "touch /file");
+    user.gets("compose stop");
+    user.gets("compose start a b");
+    define(user, &services[..2]);
+    user.gets("compose up -d --remove-orphans");
+    define(user, &services);
+    user.gets("compose up -d");
+    assert_eq!(says(user, "c", "test -e /file || echo gone"), "gone");
+}
+
+#[test]
+fn a_mapped_file_that_exceeds_the_memory_leaves_room_for_others() {
+    let project = project("");
+    let user = &project.0;
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/guests/programs/mapped_file.c");
+    succeeded(Command::new("gcc").args(["-static", "-o", "read", source]).current_dir(&user.home).output().unwrap());
+    define(user, &["app: volumes: ['./read:/read:ro']"]);
+    user.gets("compose up -d");
+    assert_eq!(says(user, "app", "dd if=/dev/zero of=/large bs=1M count=300 2>/dev/null; /read /large"), "read");
+}
+
+#[test]
 fn a_program_that_has_spilled_runs_and_many_small_files_are_saved() {
     let project = project("");
     let user = &project.0;

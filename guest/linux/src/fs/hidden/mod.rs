@@ -27,12 +27,12 @@ use self::device::{Device, Saved};
 pub use self::stream::{Reader, Writer, checksum};
 use super::Space;
 use super::disk::{self, Disk};
-use crate::clock;
 use crate::errno::{self, Answer, EIO};
 use crate::memory::frames::{self, PAGE};
 use crate::memory::pages::spill::{self, Extent, Outgoing, Owner, Swap};
 use crate::memory::pages::{self, Pages, Waiting};
 use crate::sched::{self, Lock, WaitQueue};
+use crate::{clock, pressure};
 
 /// The most pages that spill with one flush.
 const BATCH: usize = 1024;
@@ -44,6 +44,8 @@ const DISCARD_DELAY_NS: u64 = 1_000_000_000;
 const ROOM_AGE_NS: u64 = 10_000_000_000;
 /// A saved layer in so few segments is read whole, and so depends on the volume no more.
 const MAX_PRELOADED: usize = 16;
+/// A write makes room only afterwards, so more must be free than it needs.
+const LEAST_FREE_BYTES: u64 = frames::FILES_MARGIN + (4 << 20);
 /// About what a file of a layer takes of the memory, without its pages.
 pub const BYTES_PER_FILE: u64 = 1024;
 
@@ -82,18 +84,21 @@ pub fn get() -> Option<Rc<Hidden>> {
 
 /// Whether layers should spill so that so many more bytes fit. They leave an eighth of the memory to programs, whose
 /// allocations do not wait for a spill.
+fn is_crowded(bytes: u64) -> bool {
+    let (free, total) = frames::usage();
+    let reclaimable = pages::cached().0.saturating_sub(pages::dirty()) + spill::clean();
+    free + reclaimable < total / 8 + (frames::FILES_MARGIN + bytes) / PAGE
+}
+
+/// Whether there is work before layers can grow by so many bytes. What counts as reclaimable may be mapped.
 fn lacks_room(bytes: u64) -> bool {
-    spill::dirty() >= spill::MIN_DIRTY && {
-        let (free, total) = frames::usage();
-        let reclaimable = pages::cached().0.saturating_sub(pages::dirty()) + spill::clean();
-        free + reclaimable < total / 8 + (frames::FILES_MARGIN + bytes) / PAGE
-    }
+    spill::dirty() >= spill::MIN_DIRTY && (is_crowded(bytes) || frames::usage().0 * PAGE < LEAST_FREE_BYTES + bytes)
 }
 
 /// Spills until so many more bytes fit into memory, if that is possible. No system call may be using a program's memory.
 #[inline]
 pub fn make_room(bytes: u64) {
-    while lacks_room(bytes) && spill_some() {}
+    while lacks_room(bytes) && (is_crowded(bytes) || !pressure::make_room(LEAST_FREE_BYTES + bytes)) && spill_some() {}
 }
 
 /// Spills one batch, under the same condition. Returns false if there is none, or if it fails.
