@@ -1,5 +1,7 @@
 //! Sends signals to services in VMs. That takes no lock, so it also ends a service for which another command waits.
 
+use std::time::Duration;
+
 use lockstep_abi::exec::pod::SIGNAL;
 use lockstep_hypervisor::output::print;
 use lockstep_plan::{is_left_out, together};
@@ -15,11 +17,11 @@ impl Stack<'_> {
         listed.retain(|it| !matches!(it.state, State::Created | State::Exited));
         listed.retain(|it| !named.is_empty() || !is_left_out(self.project, &it.service));
         together(listed.iter().map(async |Listed { name, service, .. }| {
-            let life_cycle = self.life_cycle(name)?;
             if signal == SIGKILL {
-                return self.stop_one(name, service, life_cycle.prepare_kill().await, &[service]).await;
+                return self.stop_one(name, service, Duration::ZERO, &[service]).await;
             }
-            self.order(name, SIGNAL, life_cycle.container(service).unwrap_or(""), signal.unsigned_abs().into()).await?;
+            let container = self.life_cycle(name)?.container(service);
+            self.order(name, SIGNAL, container.unwrap_or(""), signal.unsigned_abs().into()).await?;
             Ok(print(&format!("{name}: `{service}` has got signal {signal}\n"))?)
         }))
         .await

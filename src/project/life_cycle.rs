@@ -51,11 +51,9 @@ pub(super) trait LifeCycle: Inspect {
     /// Stops a service that is about to start again.
     async fn interrupt(&self, service: &str, grace: Duration) -> anyhow::Result<()>;
 
-    /// Stops a service for good, and the VM with its last one. `all` are the services that the command stops.
+    /// Stops a service for good, and the VM with its last one. `all` are the services that the command stops. No
+    /// `grace` means SIGKILL, and as in Docker, what was written survives.
     async fn stop(&self, service: &str, grace: Duration, all: &[&String]) -> anyhow::Result<()>;
-
-    /// Prepares a stop by SIGKILL, and returns the grace period for it. As in Docker, what was written survives.
-    async fn prepare_kill(&self) -> Duration;
 }
 
 /// Fails if no service in this VM will get any further.

@@ -6,6 +6,7 @@
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use lockstep_abi::exec::pod::SIGNAL;
@@ -125,8 +126,7 @@ impl Guest<'_> {
             let (shown, copy) = (shown(stack.project, path), directory.keep().join(FILE));
             note!("`{service}` is killed, so that its {shown} can move to `{volume}`. Until then: {}", copy.display());
         }
-        let life_cycle = stack.life_cycle(self.vm)?;
-        life_cycle.interrupt(self.service, life_cycle.prepare_kill().await).await?;
+        stack.life_cycle(self.vm)?.interrupt(self.service, Duration::ZERO).await?;
         for (file, directory) in copies {
             let stored = store(stack, file.volume, &directory, &scratch).await;
             stored.with_context(|| format!("its version of {} stays in {}", file.target, directory.display()))?;

@@ -18,12 +18,28 @@ use tokio::sync::OwnedMutexGuard;
 use super::{Inspect, LifeCycle, Listed, MAX_ENDS, Program, Stack, Vm, VmState, check_vm};
 use crate::listing::State;
 
-/// The grace period of a guest that does not kill its program. With none, its cache would not be written back.
-const LEAST_GRACE: Duration = Duration::from_millis(1);
-
 pub(super) struct Alone<'a> {
     pub stack: &'a Stack<'a>,
     pub vm: &'a str,
+}
+
+impl Alone<'_> {
+    /// The time that the guest has to end. Without a grace period, its program is killed here, before it sees a signal.
+    async fn grace_or_kill(&self, grace: Duration) -> anyhow::Result<Duration> {
+        if !grace.is_zero() || self.stack.state_of(self.vm)?.runner().is_none() {
+            return Ok(grace);
+        }
+        let send = |signal: i32| self.stack.order(self.vm, SIGNAL, "", signal.unsigned_abs().into());
+        // Without the power button, agents would take the end for a crash, and boot the VM again. The program must not
+        // handle the stop signal that the button sends.
+        let kill = async {
+            let consoles = self.stack.managed.consoles(self.vm).await?;
+            send(SIGSTOP).await?;
+            Ports::of(self.vm, &consoles).ask(Command::PowerButton, GRACE).await?;
+            send(SIGKILL).await
+        };
+        Ok(if matches!(tokio::time::timeout(GRACE, kill).await, Ok(Ok(_))) { GRACE } else { grace })
+    }
 }
 
 #[async_trait]
@@ -86,23 +102,10 @@ impl LifeCycle for Alone<'_> {
     }
 
     async fn interrupt(&self, _: &str, grace: Duration) -> anyhow::Result<()> {
-        self.stack.stop_vm(self.vm, grace).await
+        self.stack.stop_vm(self.vm, self.grace_or_kill(grace).await?).await
     }
 
     async fn stop(&self, _: &str, grace: Duration, _: &[&String]) -> anyhow::Result<()> {
-        self.stack.keep_down(self.vm, grace).await
-    }
-
-    async fn prepare_kill(&self) -> Duration {
-        let send = |signal: i32| self.stack.order(self.vm, SIGNAL, "", signal.unsigned_abs().into());
-        // Without the power button, agents would take the end for a crash, and boot the VM again. The program must not
-        // handle the stop signal that the button sends.
-        let kill = async {
-            let consoles = self.stack.managed.consoles(self.vm).await?;
-            send(SIGSTOP).await?;
-            Ports::of(self.vm, &consoles).ask(Command::PowerButton, GRACE).await?;
-            send(SIGKILL).await
-        };
-        if matches!(tokio::time::timeout(GRACE, kill).await, Ok(Ok(_))) { GRACE } else { LEAST_GRACE }
+        self.stack.keep_down(self.vm, self.grace_or_kill(grace).await?).await
     }
 }

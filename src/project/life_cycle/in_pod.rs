@@ -165,9 +165,4 @@ impl LifeCycle for InPod<'_> {
         }
         if is_idle { stack.keep_down(vm, grace).await } else { Ok(()) }
     }
-
-    async fn prepare_kill(&self) -> Duration {
-        // The kernel kills the container when its time is up, and then writes its cache back.
-        Duration::ZERO
-    }
 }
