@@ -171,8 +171,13 @@ impl Safeguard {
             compared.insert(vm.into());
         } else if boots && self.changes_several {
             // A job with a new command may migrate the data for an image that comes later.
-            self.taken.get_or_init(|| self.take()).await;
+            self.take_early().await;
         }
+    }
+
+    /// Takes the snapshot now, because data are about to change. It is deleted if the command turns out to be no update.
+    pub async fn take_early(&self) {
+        self.taken.get_or_init(|| self.take()).await;
     }
 
     /// A new image or new files are about to get at the data. `news_for` tells what they would bring to other settings

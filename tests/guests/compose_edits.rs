@@ -205,6 +205,20 @@ fn a_writable_folder_gets_what_only_the_user_has_changed() {
 }
 
 #[test]
+fn a_rollback_undoes_the_edits_that_came_with_the_update() {
+    let project = project("");
+    let user = &project.0;
+    for version in ["1", "2"] {
+        user.write("config/version", version);
+        define(user, &[&format!("app: volumes: [./config:/config], environment: [VERSION={version}]")]);
+        user.gets("compose up -d");
+    }
+    assert_eq!(says(user, "app", "echo $VERSION; cat /config/version"), "2 2");
+    user.gets("compose rollback");
+    assert_eq!(says(user, "app", "echo $VERSION; cat /config/version"), "1 1");
+}
+
+#[test]
 fn a_stale_database_is_never_mixed_into_a_live_one() {
     let project = project("");
     let user = &project.0;

@@ -16,7 +16,7 @@ mod records;
 mod update;
 mod vms;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context;
@@ -46,6 +46,8 @@ pub(crate) struct Applier<'a> {
     pub renewals: BTreeMap<String, Renewal>,
     /// The snapshot around boots or removals. That of an `up` is the stack's, because each write of a record needs it.
     safeguard: RefCell<Option<Safeguard>>,
+    /// Whether the plan expects a snapshot before an update.
+    expects_snapshot: Cell<bool>,
     /// The names that the project's services had in Docker before the first step.
     stand_ins: RefCell<BTreeSet<String>>,
     /// The new volumes whose copies a VM must wait for.
@@ -86,6 +88,7 @@ impl<'a> Applier<'a> {
             rollback,
             renewals,
             safeguard,
+            expects_snapshot: Cell::new(false),
             stand_ins,
             new_volumes,
             booted,

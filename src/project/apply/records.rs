@@ -25,7 +25,13 @@ impl Applier<'_> {
                 self.up()?.file_volumes.carry_out(stack).await
             }
             OnStorage::Copy(copy) => self.up()?.directories.copy(stack, &copy.volume).await,
-            OnStorage::Merge(edits) => Box::pin(stack.carry_edits(&edits.volume, self.lock)).await,
+            OnStorage::Merge(edits) => {
+                // A rollback must undo the edits that came with the update.
+                if let Some(safeguard) = stack.safeguard.get().filter(|_| self.expects_snapshot.get()) {
+                    Box::pin(safeguard.take_early()).await;
+                }
+                Box::pin(stack.carry_edits(&edits.volume, self.lock)).await
+            }
             OnStorage::Mirror(service) => Box::pin(stack.mirror_once(service)).await,
             OnStorage::LiftLimits(names) => growth::lift_limits(&stack.managed, names.clone()).await,
             OnStorage::AwaitCopies => volumes::wait_for_copies(stack.arbiter(), self.new_volumes.take()).await,
@@ -53,7 +59,10 @@ impl Applier<'_> {
                 stack.await_dependencies(&project.whole().services[service], among).await?;
             }
             OnProject::AwaitReady => await_ready(stack, &self.up()?.targets).await?,
-            OnProject::Guard { guard, .. } => self.guard(guard).await,
+            OnProject::Guard { guard, is_expected } => {
+                self.expects_snapshot.set(*is_expected);
+                self.guard(guard).await;
+            }
             OnProject::EndUpdate { is_whole } => {
                 if let Some(safeguard) = self.safeguard.take().as_ref().or(stack.safeguard.get()) {
                     safeguard.succeed(*is_whole).await;
