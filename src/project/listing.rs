@@ -1,5 +1,7 @@
 //! The states and the output of a project's services.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -149,8 +151,15 @@ impl Stack<'_> {
         Ok(Monitor::new(&self.managed, &self.project.name, named, &self.in_docker))
     }
 
-    /// Prints the output of a service in this VM.
-    pub(super) async fn logs_of_vm(&self, vm: &str, service: &str, showing: Showing) -> anyhow::Result<()> {
+    /// Prints the output of a service in this VM. It may start again, so it is followed while any of the services is
+    /// `running` that the command follows.
+    pub(super) async fn logs_of_vm<'s>(
+        &self,
+        vm: &str,
+        service: &'s str,
+        showing: Showing,
+        running: &RefCell<BTreeSet<&'s str>>,
+    ) -> anyhow::Result<()> {
         let life_cycle = self.life_cycle(vm)?;
         let showing = Showing { container: life_cycle.container(service).map(Into::into), ..showing };
         let (mut asked_at, mut has_exited) = (None::<Instant>, false);
@@ -161,6 +170,11 @@ impl Stack<'_> {
             }
             has_exited
         };
-        show_until(&self.managed, vm, &showing, has_ended).await
+        let is_awaited = |has_ended| {
+            let mut running = running.borrow_mut();
+            _ = if has_ended { running.remove(service) } else { running.insert(service) };
+            !running.is_empty()
+        };
+        show_until(&self.managed, vm, &showing, has_ended, is_awaited).await
     }
 }

@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
+use lockstep_testbed::process::Process;
 use serde_json::json;
 use support::registry::{Image, Layer};
 use support::{TIMEOUT, eventually};
@@ -108,6 +109,30 @@ fn clients_of_a_sole_service_wait_through_updates_restarts_and_a_failed_version(
     assert!(plan.contains("the VM boots: its memory changes"), "{plan}");
     user.gets("compose stop");
     assert!(page(&address).is_err());
+}
+
+#[test]
+fn logs_follow_a_service_that_starts_again_while_another_runs() {
+    let project = project("");
+    let user = &project.0;
+    define(
+        user,
+        &[
+            "app: volumes: [v:/v], command: sh -c 'echo x >>/runs; wc -l /runs >&2; exec sleep 999'",
+            "db: volumes: [v:/v]",
+        ],
+    );
+    user.gets("compose up -d");
+    user.gets("compose stop app");
+    let mut command = user.registry.lockstep(user.home.path(), &["compose", "logs", "--follow"]);
+    command.current_dir(&user.home);
+    let logs = Process::start("logs", command, None).unwrap();
+    let hears = |text: &str| logs.hears(text, |line| line.ends_with(text).then_some(())).unwrap();
+    hears("1 /runs");
+    user.gets("compose start app");
+    hears("2 /runs");
+    user.gets("compose stop");
+    logs.succeeds().unwrap();
 }
 
 #[test]

@@ -219,16 +219,17 @@ impl<'a> Printer<'a> {
 
 /// Prints what the agents have stored of a VM's output.
 pub async fn show(managed: &Managed, name: &str, showing: &Showing) -> anyhow::Result<()> {
-    show_until(managed, name, showing, async || false).await
+    show_until(managed, name, showing, async || false, |_| false).await
 }
 
 /// Prints what the agents have stored of a VM's output. It follows the output only until the program in question
-/// `has_ended`, although the guest goes on.
+/// `has_ended`, although the guest goes on. `is_awaited` learns whether it has, and tells whether to follow it anyway.
 pub async fn show_until(
     managed: &Managed,
     name: &str,
     showing: &Showing,
     mut has_ended: impl AsyncFnMut() -> bool,
+    is_awaited: impl Fn(bool) -> bool,
 ) -> anyhow::Result<()> {
     let (mut reader, mut printer) = (Reader::new(name), Printer::new(showing));
     reader.times = showing.needs_times().then(Vec::new);
@@ -256,7 +257,7 @@ pub async fn show_until(
             has_run = Some(Instant::now());
         }
         let is_updated = has_changes(&view, name) && has_run.is_some_and(|at| at.elapsed() < UPDATE_TIMEOUT);
-        let follows = awaits_more && (is_updated || !is_over);
+        let follows = awaits_more && (is_awaited(is_over) || is_updated || !is_over);
         match reader.next(&listing).await {
             Ok(Some(pieces)) => {
                 if let Some(container) = &showing.container

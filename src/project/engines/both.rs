@@ -1,5 +1,6 @@
 //! The commands for a project's services that need no plan, whichever engine runs them.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use anyhow::ensure;
@@ -71,7 +72,8 @@ impl Stack<'_> {
             let prefix = if with_names { format!("{service:<width$} | ") } else { String::new() };
             Showing { prefix, ..showing.clone() }
         };
-        let of_vms = vms.iter().map(|(vm, service)| self.logs_of_vm(vm, service, of(service)).left_future());
+        let running = RefCell::new(vms.iter().map(|(_, service)| service.as_str()).collect());
+        let of_vms = vms.iter().map(|(vm, service)| self.logs_of_vm(vm, service, of(service), &running).left_future());
         let of_containers =
             containers.iter().map(|(service, it)| self.logs_of_container(service, it, of(service)).right_future());
         let all = Vec::from_iter(of_vms.chain(of_containers));
