@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use futures_util::future::try_join_all;
 use lockstep_cluster::local_system::interruptible::on_a_thread;
+use lockstep_cluster::local_system::invocation::COMPOSE;
 use lockstep_cluster::state::consoles;
 use lockstep_hypervisor::files::create_private_directory;
 use lockstep_hypervisor::output::print;
@@ -127,8 +128,16 @@ impl Watch<'_> {
                 let effect = if restarts_now { "so it restarts with them" } else { "and has got them only now" };
                 note!("warning: `{service}` has started without earlier edits, {effect}");
                 reaction = reaction.filter(|it| *it == Reaction::Rebuild).or(restarts_now.then_some(Reaction::Restart));
-            } else if has_edits && session.is_none() && self.is_crashing(service).await {
-                reaction = reaction.max(Some(Reaction::Restart));
+            } else if has_edits && session.is_none() {
+                if self.is_crashing(service).await {
+                    reaction = reaction.max(Some(Reaction::Restart));
+                }
+                if self.stack.project.services[service].develop.triggers.iter().any(|it| it.target.is_some()) {
+                    note!(
+                        "`{service}` gets synced files only while it runs. If one keeps it from starting, give it a new \
+                         container: {COMPOSE} up -d --force-recreate {service}"
+                    );
+                }
             }
             if let Some(reaction) = reaction {
                 session = None;
