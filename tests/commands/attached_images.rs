@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use lockstep_machine::machine::Backend;
 use serde_json::{Value, json};
 use support::computers::Computers;
 use support::registry::{Image, Layer, Registry};
@@ -25,9 +26,15 @@ struct Shop {
 impl Shop {
     /// `settings`: the project's `x-lockstep`.
     fn up(settings: &str) -> Self {
+        Self::with_base(settings, Layer::default())
+    }
+
+    /// `base`: more files of all versions.
+    fn with_base(settings: &str, base: Layer) -> Self {
+        let base = base.tar();
         let (registry, mut computers) = (Registry::start(), Computers::cluster(&["a", "b", "c", "you"], 3));
         for version in 1..=7 {
-            let image = Image::busybox(json!({ "Cmd": ["/bin/sh", "-c", PROGRAM] }));
+            let image = Image::busybox(json!({ "Cmd": ["/bin/sh", "-c", PROGRAM] })).with(base.clone());
             let text = format!("edition {version}.");
             registry.push(&format!("app:{version}"), &image.with(Layer::default().file("version", &text).gzip()));
         }
@@ -93,6 +100,41 @@ fn a_new_standby_and_a_restore_have_the_images_of_updates() {
     shop.update(5);
     computers.run("you", &format!("lockstep switch {VM}"));
     shop.runs(5, &start);
+}
+
+#[test]
+fn versions_of_a_large_image_share_their_blocks_and_are_whole_for_all_who_read_them() {
+    const LARGE_MIB: u64 = 40;
+    let large = Vec::from_iter((0..LARGE_MIB << 17).flat_map(u64::to_le_bytes));
+    let digest = support::registry::digest(&large).split_off("sha256:".len());
+    let shop = Shop::with_base("{log_quorum: 2/3}", Layer::default().file("large", large));
+    let (computers, start) = (&shop.computers, shop.start_of_db());
+    (2..=4).for_each(|version| shop.update(version));
+    let moment = computers.run("you", "sleep 1; date -u +%FT%T; sleep 1");
+    // An answer makes the log durable beyond that moment.
+    shop.runs(4, &start);
+    // Without KVM, each version is whole, and has the file once for each service.
+    let most_mib = if Backend::current() == Backend::Kvm { 2 * LARGE_MIB } else { 8 * LARGE_MIB };
+    for host in HOSTS {
+        let taken: u64 = computers.run(host, &format!("du -sm {IMAGES} | cut -f 1")).trim().parse().unwrap();
+        assert!(taken < most_mib, "{taken} MiB on {host}");
+    }
+
+    // This computer must get every image from the hosts, some of them in the middle of the replay.
+    let copy = format!("XDG_CACHE_HOME=/root/other lockstep restore {VM} --at {} --as copy --net user", moment.trim());
+    computers.run("you", &format!("setsid --fork env {copy} </dev/null >/mnt/copy.log 2>&1"));
+    computers.prints("you", "lockstep exec copy -- cat /version", "edition 4.");
+    computers.prints("you", "lockstep exec copy -- sha256sum /large", &digest);
+    computers.run("you", "lockstep stop copy");
+
+    // One write damages all versions on that host.
+    let damage = format!("dd if=/dev/zero of=$(du {IMAGES}/*.img | sort -n | tail -n 1 | cut -f 2)");
+    computers.run(shop.pair("")[0], &format!("{damage} bs=1M seek=20 count=1 conv=notrunc,fsync status=none"));
+    computers.crash_together(&HOSTS);
+    HOSTS.map(|host| computers.start(host, "true")).into_iter().for_each(|booting| drop(booting.ends().unwrap()));
+    shop.runs(4, &start);
+    computers.prints("you", "cd ~/shop; lockstep compose exec -T app sha256sum /large", &digest);
+    computers.prints("you", "lockstep cluster status --check", "");
 }
 
 #[test]

@@ -6,7 +6,6 @@ use std::sync::{Arc, mpsc};
 use anyhow::Context;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_hypervisor::output::progress_bar;
-use lockstep_hypervisor::process::runtime;
 use lockstep_image::cache;
 use lockstep_image::roots::Roots;
 use lockstep_machine::machine::root_image::{self, RootImageError};
@@ -80,7 +79,9 @@ pub fn fetch_when_needed(arbiter: &ArbiterUri, directory: Option<Roots>) -> std:
                 let view = cluster(&arbiter).await?.ok_or(RootImageError::Missing(id))?;
                 fetch(&view, id, directory.clone()).await
             };
-            let fetched = runtime().and_then(|runtime| runtime.block_on(fetch));
+            // The threads of a VM's runtime may write only to that VM's directories.
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            let fetched = runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(fetch));
             let _ = answer.send(fetched.map_err(|error| format!("{error:#}")));
         }
     })?;
