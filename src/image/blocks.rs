@@ -33,6 +33,9 @@ const MOST_SOURCES: usize = 64;
 const READ_FACTOR: u64 = 4;
 const ALWAYS_READ_BYTES: u64 = 256 << 20;
 
+/// A search first looks for one in so many blocks, and follows each run from there. That leaves few to look for.
+const SAMPLING: usize = 64;
+
 /// The XXH3-64 of each block of an image, in little-endian order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hashes(pub Vec<u8>);
@@ -179,15 +182,22 @@ impl Assembly {
             let Ok((bytes, file)) = DeltaFile::open(&path).and_then(|file| Ok((file.length()?, file))) else {
                 continue;
             };
+            // Searching its hashes would take longer than getting the blocks.
+            if Hashes::length(bytes) > plan.missing_blocks() as u64 * BLOCK {
+                continue;
+            }
             let compute = || {
                 readable = readable.checked_sub(bytes)?;
                 Hashes::of(&file, bytes).ok().inspect(|hashes| hashes.store(&path))
             };
-            if Hashes::stored(&path, bytes).or_else(compute).is_some_and(|hashes| plan.take_from(&hashes)) {
+            if Hashes::stored(&path, bytes)
+                .or_else(compute)
+                .is_some_and(|it| plan.take_from(&it, SAMPLING) | plan.take_from(&it, 1))
+            {
                 plan.sources.push((path, file));
             }
             // Each version has a few blocks of its own, which are not worth a search of all other images.
-            if plan.origins.iter().filter(|origin| origin.is_none()).count() <= plan.origins.len() / 256 {
+            if plan.missing_blocks() <= plan.origins.len() / 256 {
                 break;
             }
         }
@@ -206,10 +216,15 @@ impl Assembly {
         images.into_iter().take(MOST_SOURCES).map(|(_, path)| path)
     }
 
-    /// Takes all missing blocks that the next source has. Returns whether there were any.
-    fn take_from(&mut self, theirs: &Hashes) -> bool {
+    fn missing_blocks(&self) -> usize {
+        self.origins.iter().filter(|origin| origin.is_none()).count()
+    }
+
+    /// Looks for one in `step` of the missing blocks in the next source, and takes the runs that begin with those. Returns
+    /// whether there were any.
+    fn take_from(&mut self, theirs: &Hashes, step: usize) -> bool {
         let (ours, theirs, source) = (self.hashes.list(), theirs.list(), self.sources.len() as u32);
-        let missing = ours.iter().zip(&self.origins).filter(|(_, origin)| origin.is_none());
+        let missing = ours.iter().zip(&self.origins).filter(|(_, origin)| origin.is_none()).step_by(step);
         let mut first: HashMap<u64, Option<u32>> = missing.map(|(hash, _)| (u64::from_le_bytes(*hash), None)).collect();
         for (block, hash) in (0..).zip(theirs) {
             if let Some(found) = first.get_mut(&u64::from_le_bytes(*hash)) {
@@ -218,9 +233,11 @@ impl Assembly {
         }
         let (mut next, mut has_any) = (0, false);
         for (hash, origin) in ours.iter().zip(&mut self.origins).filter(|(_, origin)| origin.is_none()) {
-            // Of equal blocks, that which continues a run saves a system call.
+            // Of equal blocks, that which continues a run makes that longer.
             let continues = theirs.get(next as usize) == Some(hash);
-            if let Some(block) = if continues { Some(next) } else { first[&u64::from_le_bytes(*hash)] } {
+            if let Some(block) =
+                if continues { Some(next) } else { first.get(&u64::from_le_bytes(*hash)).copied().flatten() }
+            {
                 (*origin, next, has_any) = (Some(Origin { source, block }), block + 1, true);
             }
         }

@@ -7,7 +7,9 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{XattrFlags, getxattr, setxattr};
@@ -25,54 +27,57 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(30);
 /// A smaller file is read so fast that it could change afterwards, within the same tick of its times.
 const LEAST_REMEMBERED_BYTES: u64 = 1 << 20;
 
-/// A file's device, inode and size, and the time of its last write. A new link to it changes none of them.
-type Version = (u64, u64, u64, i64, i64);
+/// The device, inode, size and time of the last write of an image's files. A new link to one changes none of them.
+type Version = Vec<(u64, u64, u64, i64, i64)>;
 /// Digests, with the times at which they were computed.
 type Remembered = BTreeMap<Version, (u128, Instant)>;
 
-static REMEMBERED: OnceLock<Mutex<Remembered>> = OnceLock::new();
+static REMEMBERED: Mutex<Remembered> = Mutex::new(BTreeMap::new());
+static IS_COMMAND: AtomicBool = AtomicBool::new(false);
 
 /// Lets this process map images to read them, and compute the digest of an unchanged file only once in 30 seconds. A
 /// command's steps open the same images many times. Agents and replicas must not call it: they read an image to find
-/// damage.
+/// damage, unless they have just written it.
 pub fn tune_for_command() {
-    REMEMBERED.get_or_init(Mutex::default);
+    IS_COMMAND.store(true, Relaxed);
     map_images();
 }
 
-fn remembered() -> Option<MutexGuard<'static, Remembered>> {
-    let mut all = REMEMBERED.get()?.lock().unwrap_or_else(PoisonError::into_inner);
+fn remembered() -> MutexGuard<'static, Remembered> {
+    let mut all = REMEMBERED.lock().unwrap_or_else(PoisonError::into_inner);
     all.retain(|_, (_, computed)| computed.elapsed() < REMEMBERED_FOR);
-    Some(all)
+    all
 }
 
-fn version(file: &File) -> Option<Version> {
-    let found = file.metadata().ok().filter(|found| found.len() >= LEAST_REMEMBERED_BYTES)?;
-    Some((found.dev(), found.ino(), found.len(), found.mtime(), found.mtime_nsec()))
+fn version(image: &DeltaFile) -> Option<Version> {
+    let of_file =
+        |file: &File| file.metadata().ok().map(|it| (it.dev(), it.ino(), it.len(), it.mtime(), it.mtime_nsec()));
+    image.length().ok().filter(|bytes| *bytes >= LEAST_REMEMBERED_BYTES)?;
+    image.files().map(of_file).collect()
 }
 
-/// The digest of a file, from `compute` unless it is [remembered](tune_for_command).
-pub fn digest_of(file: &File, compute: impl FnOnce() -> io::Result<u128>) -> io::Result<u128> {
-    let version = version(file);
-    if let Some((digest, _)) = version.and_then(|version| remembered()?.get(&version).copied()) {
+/// The digest of an image, from `compute` unless it is [remembered](tune_for_command).
+pub fn digest_of(image: &DeltaFile, compute: impl FnOnce() -> io::Result<u128>) -> io::Result<u128> {
+    recall_or(image, IS_COMMAND.load(Relaxed), compute)
+}
+
+fn recall_or(image: &DeltaFile, remembers: bool, compute: impl FnOnce() -> io::Result<u128>) -> io::Result<u128> {
+    let version = version(image);
+    if let Some((digest, _)) = version.as_ref().and_then(|version| remembered().get(version).copied()) {
         return Ok(digest);
     }
-    tracing::debug!(bytes = file.metadata()?.len(), "computes the digest of an image");
+    tracing::debug!(bytes = image.length()?, "computes the digest of an image");
     let digest = compute()?;
-    if let Some((version, mut all)) = version.zip(remembered()) {
-        all.insert(version, (digest, Instant::now()));
-    }
+    remembered().extend(version.filter(|_| remembers).map(|version| (version, (digest, Instant::now()))));
     Ok(digest)
 }
 
-/// Changes the times of a file, without forgetting its digest.
+/// Changes the times of an image's file, without forgetting its digest.
 pub(crate) fn keeping<T>(path: &Path, change: impl FnOnce() -> T) -> T {
-    let file = REMEMBERED.get().and_then(|_| File::open(path).ok());
-    let current = || version(file.as_ref()?);
-    let (before, result) = (current(), change());
-    if let Some(((before, after), mut all)) = before.zip(current()).zip(remembered())
-        && let Some(known) = all.remove(&before)
-    {
+    let image = DeltaFile::open(path).ok();
+    let current = || version(image.as_ref()?);
+    let (before, result, mut all) = (current(), change(), remembered());
+    if let Some((known, after)) = before.and_then(|before| all.remove(&before)).zip(current()) {
         all.insert(after, known);
     }
     result
@@ -80,13 +85,18 @@ pub(crate) fn keeping<T>(path: &Path, change: impl FnOnce() -> T) -> T {
 
 /// Reads a whole file. Returns its length and its digest.
 pub(crate) fn compute(path: &Path) -> io::Result<(u64, u128)> {
-    DeltaFile::open(path).and_then(|file| compute_with(&file, access())).map_err(|error| naming(path, error))
+    let compute = |image: DeltaFile| Ok((image.length()?, digest_of(&image, || hash(&image, access()))?));
+    DeltaFile::open(path).and_then(compute).map_err(|error| naming(path, error))
 }
 
-pub(crate) fn compute_with(file: &DeltaFile, access: Access) -> io::Result<(u64, u128)> {
-    let (bytes, mut hash) = (file.length()?, Xxh3::new());
-    let compute = || scan(file, 0..bytes, access, |piece| hash.update(piece)).map(|()| hash.digest128());
-    Ok((bytes, digest_of(file.own(), compute)?))
+/// The same for an image that this process has just written.
+pub(crate) fn compute_for_new(image: &DeltaFile) -> io::Result<(u64, u128)> {
+    Ok((image.length()?, recall_or(image, true, || hash(image, Access::Map))?))
+}
+
+fn hash(image: &DeltaFile, access: Access) -> io::Result<u128> {
+    let mut hash = Xxh3::new();
+    scan(image, 0..image.length()?, access, |piece| hash.update(piece)).map(|()| hash.digest128())
 }
 
 pub(crate) fn recorded(path: &Path) -> Result<u128, Errno> {

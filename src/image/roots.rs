@@ -15,7 +15,6 @@ use tempfile::NamedTempFile;
 
 use super::delta::{DeltaFile, Sealed, links};
 use super::digest;
-use super::scan::Access;
 use super::tree::{Part, naming};
 
 /// The beginning of the names of images that are being written.
@@ -56,7 +55,7 @@ impl RootId {
     }
 
     fn of_new(file: &Sealed) -> io::Result<Self> {
-        let computed = digest::compute_with(file.content(), Access::Map);
+        let computed = digest::compute_for_new(file.content());
         computed.map(|(bytes, digest)| RootId { bytes, digest }).map_err(|error| naming(file.path(), error))
     }
 }

@@ -1,21 +1,23 @@
-//! Passes over large parts of files. Mapping them takes a quarter of the time of reading them.
+//! Passes over large parts of files. Mapping them costs less than reading them, and another thread can do it.
 
 use std::fs::File;
-use std::io;
 use std::num::NonZero;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
+use std::ptr::NonNull;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::mpsc;
+use std::{io, thread};
 
 use nix::libc;
 use nix::sys::mman::{MapFlags, ProtFlags, mmap, munmap};
 
-use super::delta::DeltaFile;
+use super::delta::{DeltaFile, Piece};
 
 const PAGE: u64 = 4096;
 /// The bytes that are mapped at a time, and those that are read at a time.
-const WINDOW: u64 = 32 << 20;
+const WINDOW: u64 = 8 << 20;
 const BUFFER: u64 = 256 << 10;
 /// Reading fewer bytes is faster than mapping them.
 const LEAST_MAPPED: u64 = 64 << 10;
@@ -42,41 +44,77 @@ pub(crate) fn access() -> Access {
 
 /// Calls `visit` with the pieces of a part of a file, in their order. All but the last have whole pages.
 pub(crate) fn scan(file: &DeltaFile, part: Range<u64>, access: Access, mut visit: impl FnMut(&[u8])) -> io::Result<()> {
-    file.pieces(part).try_for_each(|piece| scan_piece(piece.file, piece.part, access, &mut visit))
+    let is_long = access == Access::Map && part.end - part.start > 2 * WINDOW;
+    let mut windows = file.pieces(part).flat_map(|Piece { file, part: Range { start, end }, .. }| {
+        (start..end).step_by(WINDOW as usize).map(move |at| Window::open(file, at..end.min(at + WINDOW), access))
+    });
+    if !is_long {
+        return windows.try_for_each(|window| window.visit(&mut visit));
+    }
+    thread::scope(|scope| {
+        let (sender, opened) = mpsc::sync_channel(1);
+        thread::Builder::new().spawn_scoped(scope, move || _ = windows.try_for_each(|window| sender.send(window)))?;
+        opened.into_iter().try_for_each(|window| window.visit(&mut visit))
+    })
 }
 
-fn scan_piece(file: &File, part: Range<u64>, access: Access, mut visit: impl FnMut(&[u8])) -> io::Result<()> {
-    let mut buffer = Vec::new();
-    for start in part.clone().step_by(WINDOW as usize) {
-        let end = part.end.min(start + WINDOW);
-        let is_mappable = access == Access::Map && start.is_multiple_of(PAGE) && end - start >= LEAST_MAPPED;
-        if is_mappable && visit_mapped(file, start..end, &mut visit).is_some() {
-            continue;
+/// A part of a file.
+struct Window<'a> {
+    file: &'a File,
+    part: Range<u64>,
+    /// `None`: it is read. If the disk or the file's length has kept it from being mapped, a read says so.
+    mapping: Option<Mapping>,
+}
+
+impl<'a> Window<'a> {
+    fn open(file: &'a File, part: Range<u64>, access: Access) -> Self {
+        let is_mappable =
+            access == Access::Map && part.start.is_multiple_of(PAGE) && part.end - part.start >= LEAST_MAPPED;
+        Window { file, mapping: is_mappable.then(|| Mapping::of(file, &part)).flatten(), part }
+    }
+
+    fn visit(self, visit: &mut impl FnMut(&[u8])) -> io::Result<()> {
+        if let Some(Mapping { start, length }) = &self.mapping {
+            // SAFETY: the whole mapping, which is read-only and outlives the call.
+            visit(unsafe { std::slice::from_raw_parts(start.as_ptr().cast(), *length) });
+            return Ok(());
         }
-        for at in (start..end).step_by(BUFFER as usize) {
+        let (end, mut buffer) = (self.part.end, Vec::new());
+        for at in self.part.step_by(BUFFER as usize) {
             buffer.resize(BUFFER.min(end - at) as usize, 0);
-            file.read_exact_at(&mut buffer, at)?;
+            self.file.read_exact_at(&mut buffer, at)?;
             visit(&buffer);
         }
+        Ok(())
     }
-    Ok(())
 }
 
-/// `None`: the part cannot be mapped. If the disk or the file's length is the reason, a read says so.
-fn visit_mapped(file: &File, part: Range<u64>, visit: &mut impl FnMut(&[u8])) -> Option<()> {
-    let (length, offset) = (NonZero::new((part.end - part.start) as usize)?, part.start.try_into().ok()?);
-    // SAFETY: a new mapping of a file, which no other code uses.
-    let start = unsafe { mmap(None, length, ProtFlags::PROT_READ, MapFlags::MAP_PRIVATE, file, offset) }.ok()?;
-    // This reports a page that cannot be read, for which an access would raise SIGBUS.
-    // SAFETY: the whole mapping. The advice changes no contents.
-    let is_readable = unsafe { libc::madvise(start.as_ptr(), length.get(), libc::MADV_POPULATE_READ) } == 0;
-    if is_readable {
-        // SAFETY: the whole mapping, which is read-only and outlives the call.
-        visit(unsafe { std::slice::from_raw_parts(start.as_ptr().cast(), length.get()) });
+/// A read-only mapping whose pages are all in memory.
+struct Mapping {
+    start: NonNull<libc::c_void>,
+    length: usize,
+}
+
+// SAFETY: the mapping belongs to this value alone.
+unsafe impl Send for Mapping {}
+
+impl Mapping {
+    fn of(file: &File, part: &Range<u64>) -> Option<Self> {
+        let (length, offset) = (NonZero::new((part.end - part.start) as usize)?, part.start.try_into().ok()?);
+        // SAFETY: a new mapping of a file, which no other code uses.
+        let start = unsafe { mmap(None, length, ProtFlags::PROT_READ, MapFlags::MAP_PRIVATE, file, offset) }.ok()?;
+        let mapping = Mapping { start, length: length.get() };
+        // This reports a page that cannot be read, for which an access would raise SIGBUS.
+        // SAFETY: the whole mapping. The advice changes no contents.
+        (unsafe { libc::madvise(start.as_ptr(), length.get(), libc::MADV_POPULATE_READ) } == 0).then_some(mapping)
     }
-    // SAFETY: the whole mapping, to which no references remain.
-    let _ = unsafe { munmap(start, length.get()) };
-    is_readable.then_some(())
+}
+
+impl Drop for Mapping {
+    fn drop(&mut self) {
+        // SAFETY: the whole mapping, to which no references remain.
+        let _ = unsafe { munmap(self.start, self.length) };
+    }
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use lockstep_hypervisor::console_port::wire::Command;
 use lockstep_hypervisor::control::commands::PATIENCE;
 use lockstep_hypervisor::host::images::is_steady;
 use lockstep_image::roots::RootId;
+use lockstep_os::task;
 use lockstep_transport::features::{Feature, Features};
 use tokio::time::{Instant, sleep};
 
@@ -43,6 +44,18 @@ pub fn obstacle(view: &View, vm: &Vm) -> Option<String> {
         |it: &Replica| Features::parse(&it.features).check(&[Feature::ATTACHED_IMAGES], "replica", &it.host);
     let checked = features::check_all(view, &[Feature::FETCHES_ATTACHED]);
     checked.and_then(|()| vm.replicas.iter().try_for_each(of_replica)).err().map(|lack| lack.to_string())
+}
+
+/// Lets the replicas of a VM check an image that it is likely to get, while the command takes its snapshot. It does not
+/// wait, and [`attach`] reports what is wrong.
+pub(crate) fn announce(view: &View, vm: &Vm, image: RootId) {
+    if !vm.program().is_supervised() || obstacle(view, vm).is_some() {
+        return;
+    }
+    for replica in vm.runner().into_iter().chain(vm.standbys()) {
+        let replica = replica.clone();
+        task::spawn(async move { _ = replica.port().command(Command::OpenImage(image.into()), TIMEOUT).await });
+    }
 }
 
 /// Attaches an image that the hosts have, and that the VM's record names. When it returns, the running guest finds the

@@ -61,7 +61,8 @@ pub async fn order_start(managed: &Managed, name: &str) -> anyhow::Result<Vm> {
     Ok(before)
 }
 
-/// Begins the removal of a VM that has ended, with its machine log and its hidden volume. With a `grace`, any other VM is stopped first.
+/// Begins the removal of a VM that has ended, with its machine log and its hidden volume. With a `grace`, any
+/// other VM is stopped first.
 pub async fn begin_removal(managed: &mut Managed, name: &str, grace: Option<Duration>) -> anyhow::Result<()> {
     let view = managed.view()?;
     if grace.is_none() && view.unreadable_specs.contains_key(name) {

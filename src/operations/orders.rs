@@ -166,7 +166,12 @@ impl Managed {
 
     /// The console ports of a VM's hosts. The host that runs it comes first.
     pub async fn consoles(&self, name: &str) -> anyhow::Result<Vec<String>> {
-        Ok(consoles::follow_registered(name, &self.arbiter).await?.borrow().clone())
+        Ok(self.follow_consoles(name).await?.borrow().clone())
+    }
+
+    /// The same, now and after each change.
+    pub async fn follow_consoles(&self, name: &str) -> anyhow::Result<consoles::Consoles> {
+        consoles::follow_over(name, &self.writer.sessions, || self.following.clone()).await
     }
 
     /// The specification of a VM, and its placement on hosts.

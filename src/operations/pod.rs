@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Context;
 use lockstep_abi::exec::pod::{self, Phase};
 use lockstep_cluster::local_system::invocation::COMPOSE;
-use lockstep_cluster::state::{Vm, consoles};
+use lockstep_cluster::state::Vm;
 use lockstep_hypervisor::console::exec::order::{Order, OrderError};
 use lockstep_image::roots::RootId;
 use lockstep_spec::VmSpec;
@@ -83,7 +83,7 @@ fn nanoseconds(time: Duration) -> u64 {
 impl Pod<'_> {
     async fn ask(self, order: Order<'_>, more: &[&str]) -> anyhow::Result<String> {
         let vm = self.vm;
-        let hosts = consoles::follow_registered(vm, &self.managed.arbiter).await?;
+        let hosts = self.managed.follow_consoles(vm).await?;
         match order.give_with(more, Some(vm), hosts, ANSWER_TIMEOUT).await {
             Err(OrderError::Refused(text, status)) => Err(old_guests::refusal(vm, order.verb, &text, status)),
             answer => answer.with_context(|| format!("`{vm}` does not answer")),

@@ -43,8 +43,8 @@ pub async fn fetch(view: &View, id: RootId) -> anyhow::Result<PathBuf> {
 
 fn have_same_bytes(one: &Data, other: &Data) -> io::Result<bool> {
     if let (Data::Part { file, offset, length }, Data::Part { file: theirs, offset: at, length: bytes }) = (one, other)
-        && std::sync::Arc::ptr_eq(file, theirs)
-        && (offset, length) == (at, bytes)
+        && length == bytes
+        && file.shares(*offset..offset + length, theirs, *at)
     {
         return Ok(true);
     }

@@ -8,13 +8,14 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{io, thread};
 
 use anyhow::Context;
 use lockstep_compose::{Project, Service};
 use lockstep_image::oci::Digest;
 use lockstep_image::roots::RootId;
 use lockstep_image::store::{Pulled, Store};
-use lockstep_image::tree::{Kind, ROOT, Tree};
+use lockstep_image::tree::{Kind, Node, ROOT, Tree};
 use lockstep_image::{bind, erofs};
 use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_operations::orders::Managed;
@@ -61,15 +62,33 @@ pub struct ServiceImage<'a> {
     pub file: &'a Path,
 }
 
+/// The length and the digest of a regular file.
+fn contents_of(node: &Node) -> io::Result<Option<(u64, u128)>> {
+    let (Kind::File(data), mut digest) = (&node.kind, Xxh3::new()) else { return Ok(None) };
+    Ok(Some((data.scan(|piece| digest.update(piece))?, digest.digest128())))
+}
+
 /// A digest of all files. Unlike that of an image, it does not depend on their layout, or on hard links.
 fn digest_of(tree: &Tree) -> anyhow::Result<String> {
+    let nodes = Vec::from_iter(tree.walk().map(|(_, id)| tree.node(id)));
+    // An update waits for this. Each thread takes every other file, because large ones lie together.
+    let half = |first: usize| {
+        nodes.iter().skip(first).step_by(2).map(|node| contents_of(node)).collect::<io::Result<Vec<_>>>()
+    };
+    let halves = thread::scope(|scope| {
+        let odd = thread::Builder::new().spawn_scoped(scope, || half(1))?;
+        io::Result::Ok([half(0)?, odd.join().expect("hashing does not panic")?])
+    })?;
     let mut digest = Xxh3::new();
     let mut add = |bytes: &[u8]| digest.update(bytes);
-    for (path, id) in tree.walk() {
-        let node = tree.node(id);
+    for (index, (path, id)) in tree.walk().enumerate() {
+        let (node, (bytes, contents)) = (tree.node(id), halves[index % 2][index / 2].unwrap_or_default());
         let (kind, length) = match &node.kind {
             Kind::Directory(_) => (0, 0),
-            Kind::File(data) => (1, data.scan(&mut add)?),
+            Kind::File(_) => {
+                add(&contents.to_le_bytes());
+                (1, bytes)
+            }
             Kind::Link(target) => {
                 add(target);
                 (2, target.len() as u64)

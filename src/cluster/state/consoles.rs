@@ -36,12 +36,7 @@ pub async fn follow(name: &str, uri: &ArbiterUri) -> anyhow::Result<Consoles> {
 pub async fn follow_registered(name: &str, uri: &ArbiterUri) -> anyhow::Result<Consoles> {
     if let ArbiterUri::ZooKeeper(_) = uri {
         let sessions = reader::open(uri)?;
-        let view = read_current_over(&sessions).await?;
-        ensure!(view.vms.contains_key(name), "there is no VM `{name}` in {uri} (lockstep vms)");
-        let (sender, consoles) = watch::channel(consoles_in(&view, name));
-        ensure!(!consoles.borrow().is_empty(), "no host runs `{name}` (lockstep vms)");
-        task::spawn(follow_the_view(sessions, name.to_owned(), sender));
-        return Ok(consoles);
+        return follow_over(name, &sessions, || Arc::new(Following::start(sessions.clone()))).await;
     }
     let (arbiter, _) = lockstep_arbiter::open(uri).with_context(|| format!("cannot ask {uri} where `{name}` runs"))?;
     let claim =
@@ -51,6 +46,20 @@ pub async fn follow_registered(name: &str, uri: &ArbiterUri) -> anyhow::Result<C
     let name = name.to_owned();
     // The reads are on a thread, because storage can be slow.
     std::thread::Builder::new().name("register".into()).spawn(move || follow_the_register(&arbiter, &name, &sender))?;
+    Ok(consoles)
+}
+
+/// Finds it at an ensemble with which this process has sessions. `following` gives the later states.
+pub async fn follow_over(
+    name: &str,
+    sessions: &Arc<Sessions>,
+    following: impl FnOnce() -> Arc<Following>,
+) -> anyhow::Result<Consoles> {
+    let view = read_current_over(sessions).await?;
+    ensure!(view.vms.contains_key(name), "there is no VM `{name}` in {} (lockstep vms)", sessions.location());
+    let (sender, consoles) = watch::channel(consoles_in(&view, name));
+    ensure!(!consoles.borrow().is_empty(), "no host runs `{name}` (lockstep vms)");
+    task::spawn(follow_the_view(following(), name.to_owned(), sender));
     Ok(consoles)
 }
 
@@ -64,8 +73,7 @@ fn send_if_new(sender: &watch::Sender<Vec<String>>, now: Vec<String>) {
     sender.send_if_modified(|consoles| !now.is_empty() && std::mem::replace(consoles, now.clone()) != now);
 }
 
-async fn follow_the_view(sessions: Arc<Sessions>, name: String, sender: watch::Sender<Vec<String>>) {
-    let following = Following::start(sessions);
+async fn follow_the_view(following: Arc<Following>, name: String, sender: watch::Sender<Vec<String>>) {
     let mut views = following.views();
     loop {
         tokio::select! {

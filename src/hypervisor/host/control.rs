@@ -571,7 +571,7 @@ impl ControlHandler for HostControl {
                 let keeper = self.keeper().ok_or(ControlError::NotPossible("this host runs without --keep-last"))?;
                 Pending::Later(keeper.save().map_err(ControlError::NotPossible)?)
             }
-            Command::OpenImage(id) => self.in_task(|this, reply| images::open_for_primary(this, id, reply)),
+            Command::OpenImage(id) => self.in_task(|this, reply| images::open_ahead(this, id, reply)),
             Command::AttachImage(_) if self.vm().is_some_and(|vm| stock::is_stock(&vm.boot)) => {
                 return Err(ControlError::NotPossible("a guest with a stock kernel (--kernel) gets no further images"));
             }

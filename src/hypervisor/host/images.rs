@@ -10,6 +10,7 @@ use lockstep_image::roots::RootId;
 use lockstep_machine::machine::root_image::{self, RootImage};
 use lockstep_machine::machine::snapshot::RootImageId;
 use lockstep_replication::phase::Phase;
+use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
@@ -48,12 +49,15 @@ pub(super) async fn open(id: RootImageId) -> Result<Arc<RootImage>, String> {
     while is_awaited() && since.elapsed() < FETCH_TIMEOUT {
         sleep(POLL_INTERVAL).await;
     }
+    // A request for an image that is being opened waits for that, instead of reading it too.
+    static OPENING: Mutex<()> = Mutex::const_new(());
+    let _turn = OPENING.lock().await;
     let found = spawn_blocking(move || root_image::find_here(id)).await.ok().flatten();
     found.ok_or_else(|| format!("it has no intact copy of the root image {}", RootId::from(id)))
 }
 
 /// Carries out [`Command::OpenImage`].
-pub(super) async fn open_for_primary(control: Arc<HostControl>, id: RootImageId, reply: Reply) {
+pub(super) async fn open_ahead(control: Arc<HostControl>, id: RootImageId, reply: Reply) {
     match open(id).await {
         Ok(image) => {
             control.keep_open(vec![image]);

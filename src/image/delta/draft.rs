@@ -210,7 +210,7 @@ impl Sealed {
 
     /// Waits until all its bytes are on the disk. Whoever wrote a base may not have.
     pub fn sync(&self) -> io::Result<()> {
-        self.content.bases.iter().chain([&self.content.own]).try_for_each(|file| file.sync_all())?;
+        self.content.files().try_for_each(File::sync_all)?;
         self.links.iter().try_for_each(Links::sync)
     }
 

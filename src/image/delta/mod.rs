@@ -105,7 +105,12 @@ impl DeltaFile {
         &self.own
     }
 
-    /// Whether that file has all its bytes.
+    /// That file, and its bases.
+    pub(crate) fn files(&self) -> impl Iterator<Item = &File> {
+        [&self.own].into_iter().chain(&self.bases).map(|file| &**file)
+    }
+
+    /// Whether its own file has all its bytes.
     pub fn is_whole(&self) -> bool {
         self.extents.is_empty()
     }
@@ -134,7 +139,7 @@ impl DeltaFile {
     }
 
     /// Whether a part of it is stored in the very blocks that another image has from `start` on.
-    pub(crate) fn shares(&self, part: Range<u64>, other: &DeltaFile, start: u64) -> bool {
+    pub fn shares(&self, part: Range<u64>, other: &DeltaFile, start: u64) -> bool {
         let place = |piece: Piece<'_>| identity(piece.file).ok().map(|file| (file, piece.part));
         let theirs = other.pieces(start..start + (part.end - part.start)).map(place);
         let ours = Vec::from_iter(self.pieces(part).map(place));

@@ -146,7 +146,7 @@ fn load(path: &Path) -> Result<RootImage, RootImageError> {
     if image.contents()[SUPERBLOCK..][..4] != MAGIC {
         return Err(invalid());
     }
-    image.id.digest = integrity::digest_of(image.file.own(), || Ok(xxh3_128(image.contents()))).map_err(read)?;
+    image.id.digest = integrity::digest_of(&image.file, || Ok(xxh3_128(image.contents()))).map_err(read)?;
     let id = image.id;
     if expected.is_some_and(|digest| digest != id.digest) {
         return Err(invalid());

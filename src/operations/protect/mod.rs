@@ -150,6 +150,7 @@ impl Preview {
         let Some((image, file)) = &self.image else { return Ok(()) };
         image::send_for(view, vm, Some(&self.wanted), image, file).await?;
         self.sent.get_or_init(Instant::now);
+        view.vms.get(vm).into_iter().for_each(|vm| crate::attach::announce(view, vm, image.id));
         Ok(())
     }
 }
