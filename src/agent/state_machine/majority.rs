@@ -113,7 +113,7 @@ impl Census {
             return None;
         }
         let news =
-            "the arbiters lose their majority with this host: VMs with volumes and without a log end on all hosts";
+            "the arbiters lose their majority with this host: VMs that keep files and have no log end on all hosts";
         effects.push(Effect::Note(news.into()));
         Some(true)
     }
