@@ -31,22 +31,23 @@ impl<T> Entries<T> {
         self.by_name.get(name).map(|(_, value)| value)
     }
 
-    /// A name that exists keeps its position, so that readers do not miss a file that is replaced.
-    pub fn insert(&mut self, name: &[u8], value: T) {
-        if let Some((_, old)) = self.by_name.get_mut(name) {
-            *old = value;
-            return;
+    /// Returns what had the name. That keeps its position, so that readers do not miss a file that is replaced.
+    pub fn insert(&mut self, name: &[u8], value: T) -> Option<T> {
+        match self.by_name.entry(name.into()) {
+            btree_map::Entry::Occupied(mut old) => Some(core::mem::replace(&mut old.get_mut().1, value)),
+            btree_map::Entry::Vacant(new) => {
+                self.newest -= 1;
+                self.by_position.insert(self.newest, new.key().clone());
+                new.insert((self.newest, value));
+                None
+            }
         }
-        let name = Name::from(name);
-        self.newest -= 1;
-        self.by_position.insert(self.newest, name.clone());
-        self.by_name.insert(name, (self.newest, value));
     }
 
-    pub fn remove(&mut self, name: &[u8]) {
-        if let Some((position, _)) = self.by_name.remove(name) {
-            self.by_position.remove(&position);
-        }
+    pub fn remove(&mut self, name: &[u8]) -> Option<T> {
+        let (position, value) = self.by_name.remove(name)?;
+        self.by_position.remove(&position);
+        Some(value)
     }
 
     /// The entries from a position on, each with the position after it.

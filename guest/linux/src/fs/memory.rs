@@ -268,11 +268,6 @@ impl MemoryNode {
         self.system.owner.iter().for_each(|owner| owner.has_changed.set(true));
     }
 
-    /// Updates the modification time after a change of the names.
-    fn touch(&self) {
-        self.update(|attributes| attributes.times_ns[1] = clock::wall_ns());
-    }
-
     /// Fails if this name is like a mount point: see [`make_read_only`].
     fn permit_removal(&self, name: &[u8]) -> Answer<()> {
         let is_fixed = self.with_entries(|entries| entries.get(name).is_some_and(|node| node.read_only.get()))?;
@@ -286,13 +281,16 @@ impl MemoryNode {
     /// Gives a name to another file, or removes it.
     fn set(&self, name: &[u8], node: Option<Rc<MemoryNode>>) -> Answer<()> {
         let links = |node: &Option<Rc<MemoryNode>>| u32::from(node.as_ref().is_some_and(|node| node.is_directory()));
-        let old = self.get(name)?;
-        self.update(|attributes| attributes.links = attributes.links + links(&node) - links(&old));
-        self.touch();
-        self.with_entries(|entries| match node {
+        let gained = links(&node);
+        let old = self.with_entries(|entries| match node {
             Some(node) => entries.insert(name, node),
             None => entries.remove(name),
-        })
+        })?;
+        self.update(|attributes| {
+            attributes.links = attributes.links + gained - links(&old);
+            attributes.times_ns[1] = clock::wall_ns();
+        });
+        Ok(())
     }
 
     /// The same, with nothing to do if the name has that file already.
