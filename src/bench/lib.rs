@@ -151,6 +151,26 @@ pub const MEASUREMENTS: &[Measurement] = &[
         run: cluster::page::run,
     },
     Measurement {
+        name: cluster::page::SLOW_DISK,
+        about: "the same on slow disks, also unprotected and without a machine log (only if named; needs gcc too)",
+        by_name_only: true,
+        run: cluster::page::with_slow_disk,
+    },
+    Measurement {
+        name: cluster::files::NAME,
+        about: "downloads, uploads and writes on slow disks and at 1 Gbit/s (only if named; needs root, python3, gcc and \
+                20 GB)",
+        by_name_only: true,
+        run: cluster::files::run,
+    },
+    Measurement {
+        name: cluster::patroni::NAME,
+        about: "a failover of PostgreSQL, beside Patroni's (only if named; needs root, postgresql, patroni, python3-etcd, \
+                etcd-server, iptables and gcc)",
+        by_name_only: true,
+        run: cluster::patroni::run,
+    },
+    Measurement {
         name: cluster::applications::NAME,
         about: "six large applications in that cluster, in a guest, and natively (only if named; needs root, wrk, \
                 sysbench, and the files of `scripts/campaign services`)",

@@ -13,8 +13,8 @@ use nix::sys::signal::{Signal, kill};
 use tempfile::TempDir;
 
 use super::eventually;
-use super::process::{Process, program};
-use super::site::{BUILDER, NAMES, Namespace, Site, guests_address};
+use super::process::{Process, program, run};
+use super::site::{BUILDER, NAMES, Namespace, Site, guests_address, guests_port};
 
 /// The hosts.
 pub const HOSTS: [usize; 3] = [0, 1, 2];
@@ -119,6 +119,16 @@ impl Cluster {
     /// A computer's network.
     pub fn network(&self, computer: usize) -> Namespace {
         if computer == OPERATOR { self.site.client() } else { self.site.host(computer) }
+    }
+
+    /// Limits each computer's link in both directions. `bucket` is as for [`Site::limit_channel`].
+    pub fn limit_links(&self, bucket: &str) -> anyhow::Result<()> {
+        let ports = HOSTS.into_iter().map(guests_port).chain(["client".into()]);
+        let cards = HOSTS.into_iter().chain([OPERATOR]).map(|computer| (self.network(computer), "guests".into()));
+        let mut devices = ports.map(|port| (self.site.switch(), port)).chain(cards);
+        devices.try_for_each(|(network, device)| {
+            run(&format!("tc -n {network} qdisc replace dev {device} root tbf {bucket}"))
+        })
     }
 
     /// Starts a program on a computer. Like a service, it has a session of its own.

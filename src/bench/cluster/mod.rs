@@ -3,10 +3,12 @@
 
 pub(crate) mod applications;
 pub(crate) mod docker;
+pub(crate) mod files;
 pub(crate) mod home;
 pub mod idle;
 pub mod network;
 pub(crate) mod page;
+pub(crate) mod patroni;
 pub(crate) mod requests;
 pub mod restore;
 mod servers;

@@ -54,8 +54,8 @@ class Page(http.server.BaseHTTPRequestHandler):
         self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
 
 
-def load(host: str, port: int, seconds: float) -> float:
-    """The pages a second that one client gets, after a first one."""
+def load(host: str, port: int, seconds: float) -> tuple[int, float]:
+    """How many pages one client gets, and how many in a second after the first one."""
     connection = http.client.HTTPConnection(host, port)
     times: list[float] = []
     while len(times) < 2 or times[-1] < times[0] + seconds:
@@ -63,7 +63,7 @@ def load(host: str, port: int, seconds: float) -> float:
         if len(connection.getresponse().read().split()) != QUERIES:
             sys.exit("a wrong page")
         times.append(time.monotonic())
-    return (len(times) - 1) / (times[-1] - times[0])
+    return len(times), (len(times) - 1) / (times[-1] - times[0])
 
 
 def main() -> None:
@@ -71,7 +71,8 @@ def main() -> None:
         socketserver.ForkingTCPServer(("", int(sys.argv[2])), Page).serve_forever()
     host, port, clients, seconds = sys.argv[2:]
     with ThreadPoolExecutor(int(clients)) as pool:
-        print(sum(pool.map(lambda _: load(host, int(port), float(seconds)), range(int(clients)))))
+        results = pool.map(lambda _: load(host, int(port), float(seconds)), range(int(clients)))
+        print([sum(column) for column in zip(*results)])
 
 
 main()

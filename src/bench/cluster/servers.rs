@@ -22,7 +22,7 @@ const BRANCHES: &str = "8";
 const IDLE_RATE: u32 = 30;
 
 /// Runs what follows as PostgreSQL's user.
-const AS_POSTGRES: &str = "setpriv --reuid postgres --regid postgres --clear-groups";
+pub const AS_POSTGRES: &str = "setpriv --reuid postgres --regid postgres --clear-groups";
 
 /// A program that is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,19 +57,24 @@ impl Service {
         })
     }
 
+    /// The programs of this host that its script needs.
+    pub fn programs(self) -> anyhow::Result<Vec<PathBuf>> {
+        Ok(match self {
+            Service::Postgres => vec![programs()?.join("initdb"), "/usr/bin/setpriv".into()],
+            Service::Redis => vec!["/usr/bin/redis-server".into()],
+            Service::Sqlite => Vec::new(),
+        })
+    }
+
     /// Makes its root image from this host's files, and returns the path.
     pub fn image(self, cluster: &Cluster) -> anyhow::Result<String> {
-        let programs = match self {
-            Service::Postgres => [programs()?.join("initdb"), "/usr/bin/setpriv".into()].to_vec(),
-            Service::Redis => ["/usr/bin/redis-server".into()].to_vec(),
-            Service::Sqlite => {
-                let (program, image) = sqlite::build(cluster.directory())?;
-                // For the native server.
-                cluster.start_on(0, ["cp", &program.display().to_string(), sqlite::PROGRAM])?.succeeds()?;
-                return Ok(image.display().to_string());
-            }
-        };
-        image_of(cluster, &format!("{self:?}"), &programs)
+        if self != Service::Sqlite {
+            return image_of(cluster, &format!("{self:?}"), &self.programs()?);
+        }
+        let (program, image) = sqlite::build(cluster.directory())?;
+        // For the native server.
+        cluster.start_on(0, ["cp", &program.display().to_string(), sqlite::PROGRAM])?.succeeds()?;
+        Ok(image.display().to_string())
     }
 }
 
