@@ -15,7 +15,8 @@ use tar::{Archive, EntryType};
 use super::compression::Compression;
 use super::delta::DeltaFile;
 use super::extended::{self, Extended};
-use super::tree::{Data, Kind, MAX_NAME, MAX_PATH, Node, Part, Tree};
+use super::file::Part;
+use super::tree::{Data, Kind, MAX_NAME, MAX_PATH, Node, Tree};
 
 /// The largest file name or set of extended attributes, bytes.
 const MOST_BYTES: u64 = 1 << 20;

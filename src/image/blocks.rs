@@ -17,9 +17,10 @@ use tempfile::NamedTempFile;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::delta::{DeltaFile, Draft, Sealed};
-use super::roots::{RootId, Roots, hashes_of, is_image};
+use super::file::{create_private, is_image};
+use super::roots::{RootId, Roots, hashes_of};
 use super::scan::{access, scan};
-use super::{cache, scratch};
+use super::scratch;
 
 const BLOCK: u64 = 4096;
 const HASH_BYTES: u64 = 8;
@@ -66,7 +67,7 @@ impl Hashes {
     fn store(&self, image: &Path) {
         let path = hashes_of(image);
         let write = |directory| {
-            cache::create(directory)?;
+            create_private(directory)?;
             let mut file = scratch::create(directory, ".new-")?;
             file.write_all(&self.0)?;
             io::Result::Ok(file.persist(&path)?)

@@ -4,7 +4,7 @@
 use std::fs;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
@@ -14,7 +14,8 @@ use nix::sys::time::TimeSpec;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::delta::{Draft, LEAST_LENT_BYTES, Sealed, links};
-use super::tree::{Data, Kind, Tree, naming};
+use super::file::{create_private, is_image, naming};
+use super::tree::{Data, Kind, Tree};
 use super::{digest, erofs, rewritten};
 
 /// If the cache has more bytes than this, the images that were not used for the longest time are deleted.
@@ -32,11 +33,6 @@ pub fn directory() -> Option<PathBuf> {
     Some(cache.join(BELOW_CACHE_HOME))
 }
 
-/// Creates a directory of the cache, which only its user may read.
-pub(crate) fn create(directory: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(|error| naming(directory, error))
-}
-
 /// The image of these files. Makes it if it is not in the cache or is damaged, and returns whether it did.
 pub fn image(tree: &Tree) -> anyhow::Result<(PathBuf, bool)> {
     open(tree, |path| Ok(digest::check(path)?)).map(|(path, is_new, ())| (path, is_new))
@@ -45,7 +41,7 @@ pub fn image(tree: &Tree) -> anyhow::Result<(PathBuf, bool)> {
 /// The same for a caller that reads the whole image anyway. `open` must fail if the image is damaged.
 pub fn open<T>(tree: &Tree, open: impl Fn(&Path) -> anyhow::Result<T>) -> anyhow::Result<(PathBuf, bool, T)> {
     let directory = directory().context("nowhere to keep an image: neither XDG_CACHE_HOME nor HOME is set")?;
-    create(&directory)?;
+    create_private(&directory)?;
     let rewrites = rewritten::is_worthwhile(tree);
     let rewriter = if rewrites { lockstep_rewriter::stored::VERSION } else { "" };
     let path = directory.join(format!("{:032x}.img", key(tree, rewriter)?));
@@ -147,7 +143,7 @@ fn key(tree: &Tree, rewriter: &str) -> io::Result<u128> {
 /// The images in a directory with their sizes. The one that was used last is last.
 fn by_last_use(directory: &Path) -> Vec<(PathBuf, u64)> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let images = entries.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|e| e == "img"));
+    let images = entries.map(|entry| entry.path()).filter(|path| is_image(path));
     let with_time =
         |path: PathBuf| fs::metadata(&path).ok().map(|found| (found.mtime(), found.mtime_nsec(), path, found.len()));
     let mut images: Vec<_> = images.filter_map(with_time).collect();

@@ -8,7 +8,7 @@ use std::os::fd::AsRawFd;
 use nix::libc;
 use rustix::fs::copy_file_range;
 
-use super::tree::Part;
+use super::file::Part;
 
 /// Writes a part of `from` at the position of `to`. Fails if `from` ends before.
 pub(crate) fn append(from: &File, Range { mut start, end }: Range<u64>, mut to: &File) -> io::Result<()> {

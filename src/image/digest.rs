@@ -17,8 +17,8 @@ use rustix::io::Errno;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::delta::DeltaFile;
+use super::file::{damaged, naming};
 use super::scan::{Access, access, map_images, scan};
-use super::tree::naming;
 
 const ATTRIBUTE: &str = "user.lockstep.digest";
 
@@ -119,9 +119,4 @@ pub(crate) fn check(path: &Path) -> io::Result<()> {
         Ok(digest) if compute(path)?.1 != digest => Err(naming(path, damaged())),
         Ok(_) | Err(_) => Ok(()),
     }
-}
-
-/// The error for a file with another digest than it should have.
-pub fn damaged() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "it is damaged: it no longer has the digest with which it was stored")
 }

@@ -37,7 +37,7 @@ fn remembered(directory: &Path, state: &str, question: &str, ask: impl FnOnce() 
     }
     let answer = ask()?;
     let keep = || -> anyhow::Result<()> {
-        cache::create(directory)?;
+        super::file::create_private(directory)?;
         for old in fs::read_dir(directory)?.flatten() {
             if !old.file_name().as_encoded_bytes().starts_with(state.as_bytes()) {
                 fs::remove_file(old.path())?;

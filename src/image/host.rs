@@ -10,8 +10,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 use super::dpkg;
+use super::file::naming;
 use super::program::{self, Program, ProgramError};
-use super::tree::{Data, Kind, Node, Tree, naming};
+use super::tree::{Data, Kind, Node, Tree};
 
 /// The first bytes of a lockstep log.
 pub const LOG_MAGIC: [u8; 4] = *b"lkst";

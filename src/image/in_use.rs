@@ -10,7 +10,7 @@ use std::sync::{Mutex, PoisonError};
 use nix::errno::Errno;
 use nix::libc;
 
-use super::tree::naming;
+use super::file::naming;
 
 /// `libc` lacks it.
 const F_SETSIG: libc::c_int = 10;

@@ -5,7 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
-pub use super::digest::{damaged, digest_of, tune_for_command};
+pub use super::digest::{digest_of, tune_for_command};
+pub use super::file::damaged;
 use super::{cache, digest};
 
 /// By this variable, an agent tells its processes its own directory of `Roots`.

@@ -17,10 +17,11 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::archive::{self, Budget, Entry};
 use super::delta::{DeltaFile, Draft, Sealed};
+use super::file::create_private;
 use super::oci::Digest;
 use super::roots::{RootId, Roots};
 use super::tree::{Data, Extended, Kind, Node, Tree};
-use super::{cache, erofs, scratch};
+use super::{erofs, scratch};
 
 /// The largest listing that is stored, in bytes.
 const MOST_BYTES: usize = 256 << 20;
@@ -103,7 +104,7 @@ impl Listing {
         let mut bytes = bincode::encode_to_vec(self, bincode::config::standard())?;
         bytes.extend(Self::checksum(&bytes));
         anyhow::ensure!(bytes.len() <= MOST_BYTES, "it has {} bytes", bytes.len());
-        cache::create(directory)?;
+        create_private(directory)?;
         let mut file = scratch::create(directory, ".new-")?;
         file.write_all(&bytes)?;
         file.persist(path_of(directory, layer))?;

@@ -18,6 +18,7 @@ mod digest;
 mod dpkg;
 pub mod erofs;
 pub mod extended;
+pub mod file;
 pub mod host;
 mod in_use;
 pub mod integrity;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
-use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::AT_FDCWD;
@@ -15,7 +15,7 @@ use tempfile::NamedTempFile;
 
 use super::delta::{DeltaFile, Sealed, links};
 use super::digest;
-use super::tree::{Part, naming};
+use super::file::{Part, create_private, is_image, naming};
 
 /// The beginning of the names of images that are being written.
 const UNFINISHED: &str = ".received-";
@@ -69,10 +69,6 @@ impl fmt::Display for RootId {
 /// The file with the hashes of an image's blocks.
 pub(crate) fn hashes_of(image: &Path) -> PathBuf {
     image.with_file_name(HASHES).join(image.file_name().unwrap_or_default())
-}
-
-pub(crate) fn is_image(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension == "img")
 }
 
 fn invalid(text: String) -> io::Error {
@@ -170,13 +166,9 @@ impl Roots {
 
     /// An empty [scratch](super::scratch) file for [`add`](Self::add).
     pub fn begin(&self) -> io::Result<NamedTempFile> {
-        let begin = || {
-            // Images may contain secrets.
-            fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
-            self.delete_remains();
-            super::scratch::create(&self.directory, UNFINISHED)
-        };
-        begin().map_err(|error| naming(&self.directory, error))
+        create_private(&self.directory)?;
+        self.delete_remains();
+        super::scratch::create(&self.directory, UNFINISHED).map_err(|error| naming(&self.directory, error))
     }
 
     /// Adds an image, and waits until it is on the disk. Fails if it is not the `expected` one.

@@ -19,12 +19,13 @@ use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::file::naming;
 use super::in_use;
 use super::layers::{self, Unpacker};
 use super::oci::Digest;
 use super::reference::{Reference, Version};
 use super::roots::{RootId, Roots};
-use super::tree::{Tree, naming};
+use super::tree::Tree;
 
 const LISTINGS: &str = "layers";
 

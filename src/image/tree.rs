@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::{self, Read, Seek, SeekFrom};
-use std::ops::Deref;
+use std::io::{self, Read};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::delta::DeltaFile;
 pub use super::extended::Extended;
+use super::file::{Part, naming};
 use super::scan::{Access, access, scan};
 
 /// The number of a node in its [`Tree`].
@@ -80,48 +80,6 @@ impl Data {
         let mut bytes = Vec::with_capacity(length as usize);
         reader.take(length).read_to_end(&mut bytes)?;
         Ok(bytes)
-    }
-}
-
-/// Adds the path to an error.
-pub(super) fn naming(path: &Path, error: io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
-}
-
-/// Reads a part of a file. It has its own position, so several readers can use one file.
-pub struct Part<F> {
-    file: F,
-    start: u64,
-    length: u64,
-    at: u64,
-}
-
-impl<F> Part<F> {
-    /// `length` bytes from `start` on.
-    pub fn new(file: F, start: u64, length: u64) -> Self {
-        Part { file, start, length, at: 0 }
-    }
-}
-
-impl<F: Deref<Target: FileExt>> Read for Part<F> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let left = self.length.saturating_sub(self.at);
-        let wanted = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
-        let read = self.file.read_at(&mut buffer[..wanted], self.start + self.at)?;
-        self.at += read as u64;
-        Ok(read)
-    }
-}
-
-impl<F> Seek for Part<F> {
-    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        let at = match to {
-            SeekFrom::Start(at) => Some(at),
-            SeekFrom::Current(by) => self.at.checked_add_signed(by),
-            SeekFrom::End(by) => self.length.checked_add_signed(by),
-        };
-        self.at = at.ok_or(io::ErrorKind::InvalidInput)?;
-        Ok(self.at)
     }
 }
 

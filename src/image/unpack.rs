@@ -12,7 +12,8 @@ use nix::sys::stat::{Mode, SFlag, UtimensatFlags, mknod, utimensat};
 use nix::sys::time::TimeSpec;
 use rustix::fs::{XattrFlags, lsetxattr};
 
-use super::tree::{Kind, NodeId, Tree, naming};
+use super::file::naming;
+use super::tree::{Kind, NodeId, Tree};
 
 /// Creates `to` as a copy of a node, with all that is in it. Owners and extended attributes are kept as far as this
 /// user and this file system allow. Nothing that exists is replaced or followed.

@@ -219,7 +219,7 @@ fn messages_name_the_service_once_and_advise_what_works() {
     assert!(said.matches("waiting for `shop-job` to end").count() <= 1, "{said}");
     assert_eq!(states(user), ["running", "running", "running", "exited"]);
 
-    let (printed, _) = user.gets("compose stop --timeout 0 a");
+    let (printed, _) = user.gets("compose stop --timeout 1 a");
     assert!(printed.starts_with("shop-a: stopping\n"), "{printed}");
 }
 

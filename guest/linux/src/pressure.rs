@@ -10,7 +10,7 @@ use lockstep_runtime::single::Single;
 use lockstep_runtime::{pv, report};
 
 use crate::memory::frames::{self, PAGE};
-use crate::memory::{self, Limits, pages, user};
+use crate::memory::{self, Limits, mapped_cache, user};
 use crate::process::{self, Process, credentials, limits, oom, thread};
 use crate::sched::{self, Timer, WaitQueue};
 use crate::{clock, fs};
@@ -22,41 +22,21 @@ const IDLE_NS: u64 = 2_000_000_000;
 /// The host gets it in steps of this many bytes and this distance, because the guest stands still meanwhile.
 const STEP: (u64, u64) = (16 << 20, 20_000_000);
 
-/// Mapped files give way to this many free bytes, so that they do not make memory short for everything else.
-const MARGIN_BYTES: u64 = 2 << 20;
-
 /// The process that was killed last, and when.
 static VICTIM: Single<Option<(u32, u64)>> = Single::new(None);
 /// Whether the machine takes memory back, and no timer for that is set.
 static MAY_WATCH: AtomicBool = AtomicBool::new(false);
 
-/// Whether the caches have kept many pages when they were last asked to free them. Programs have those mapped.
-static HAS_MAPPED_CACHE: AtomicBool = AtomicBool::new(false);
-
-fn reclaim() -> bool {
-    let is_complete = pages::spill::reclaim() & fs::volume::reclaim();
-    let kept = pages::cached().0.saturating_sub(pages::dirty()) + pages::spill::clean();
-    HAS_MAPPED_CACHE.store(is_complete && kept * PAGE >= 2 * MARGIN_BYTES, Relaxed);
-    is_complete
-}
-
-/// Whether so many more bytes fit, if necessary in place of mapped pages that a disk has too. No system call may be using
-/// a program's memory.
-pub fn make_room(bytes: u64) -> bool {
-    frames::has_room(bytes)
-        || HAS_MAPPED_CACHE.load(Relaxed) && {
-            memory::unmap_stored_pages();
-            frames::reclaim();
-            frames::has_room(bytes)
-        }
-}
-
 /// Takes over the RAM.
 pub fn init() {
-    memory::init(reclaim, || {
-        let [stack, addresses, data, locked] = [RLIMIT_STACK, RLIMIT_AS, RLIMIT_DATA, RLIMIT_MEMLOCK].map(limits::soft);
-        Limits { stack, addresses, data, locked: if credentials::may(CAP_IPC_LOCK) { u64::MAX } else { locked } }
-    });
+    memory::init(
+        || mapped_cache::note_reclaim(memory::pages::spill::reclaim() & fs::volume::reclaim()),
+        || {
+            let [stack, addresses, data, locked] =
+                [RLIMIT_STACK, RLIMIT_AS, RLIMIT_DATA, RLIMIT_MEMLOCK].map(limits::soft);
+            Limits { stack, addresses, data, locked: if credentials::may(CAP_IPC_LOCK) { u64::MAX } else { locked } }
+        },
+    );
     MAY_WATCH.store(pv::present() && pv::read(DISCARD) == DISCARD_MOST_PAGES, Relaxed);
 }
 
@@ -64,10 +44,7 @@ pub fn init() {
 /// each page fault, which the reserve lets finish. The caller must hold no borrows.
 #[inline]
 pub fn relieve() {
-    if HAS_MAPPED_CACHE.load(Relaxed) {
-        make_room(MARGIN_BYTES);
-        HAS_MAPPED_CACHE.store(false, Relaxed);
-    }
+    mapped_cache::keep_margin();
     while frames::is_exhausted() && !thread::current().is_ending() {
         let victim = *VICTIM.borrow_mut();
         let has_memory = |id| process::find(id).is_ok_and(|process| process.try_memory().is_some());

@@ -11,8 +11,7 @@ use rustix::fs::{AtFlags, CWD, linkat};
 use tempfile::TempDir;
 
 use super::trailer::{TOKEN_BYTES, Trailer};
-use crate::cache;
-use crate::roots::is_image;
+use crate::file::{create_private, is_image};
 
 const DIRECTORY: &str = ".bases";
 
@@ -34,7 +33,7 @@ impl Links {
     /// For a delta in this directory.
     pub fn create(images: &Path) -> io::Result<Self> {
         let parent = images.join(DIRECTORY);
-        cache::create(&parent)?;
+        create_private(&parent)?;
         let directory = tempfile::Builder::new().prefix("").rand_bytes(TOKEN_BYTES).tempdir_in(parent)?;
         let held = File::open(&directory)?;
         held.lock().map(|()| Links { directory, held, count: 0 })

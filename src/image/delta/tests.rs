@@ -7,8 +7,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::*;
 use crate::blocks::{Assembly, Hashes, Selected};
+use crate::file::Part;
 use crate::roots::{RootId, Roots};
-use crate::tree::Part;
 
 /// Enough for two bases.
 const BLOCKS: u64 = 3 * LEAST_LENT_BYTES / BLOCK;

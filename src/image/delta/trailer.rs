@@ -9,7 +9,7 @@ use zerocopy::little_endian::U64;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::BLOCK;
-use crate::digest::damaged;
+use crate::file::damaged;
 
 /// The most parts that a delta borrows. Each takes a mapping, and so does each gap. A VM's process has up to 65 images,
 /// and Linux allows it 65,530 mappings by default.

@@ -9,6 +9,7 @@ pub mod heap;
 pub mod images;
 pub mod injection;
 pub mod kernel_map;
+pub mod mapped_cache;
 pub mod page_map;
 pub mod pages;
 mod sample;

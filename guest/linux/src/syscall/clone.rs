@@ -16,7 +16,7 @@ use crate::errno::{Answer, EFAULT, EINVAL, ENOMEM, EPERM};
 use crate::event::pidfd::ProcessFile;
 use crate::fs::files::Open;
 use crate::memory::page_map::HIGHEST;
-use crate::memory::user;
+use crate::memory::{mapped_cache, user};
 use crate::process::credentials::{self, may};
 use crate::process::descriptors::Files;
 use crate::process::thread::{self, Thread};
@@ -129,7 +129,7 @@ fn check(this: &Thread, request: &Request) -> Answer<()> {
     if has(CLONE_PIDFD) {
         user::check(request.descriptor, 4, true).map_err(|_| EFAULT)?;
     }
-    if !crate::pressure::make_room(THREAD_BYTES) {
+    if !mapped_cache::make_room(THREAD_BYTES) {
         return Err(ENOMEM);
     }
     // A new thread would not know that its process ends. The caller never sees this error.

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use lockstep_image::blocks::{Hashes, MOST_BYTES};
 use lockstep_image::delta::DeltaFile;
+use lockstep_image::file::Part;
 use lockstep_image::roots::{RootId, Roots};
-use lockstep_image::tree::Part;
 use lockstep_store::space::usage::FileSystemUsage;
 use lockstep_transport::{Service, Stream};
 use tokio::sync::OnceCell;

@@ -27,12 +27,13 @@ use self::device::{Device, Saved};
 pub use self::stream::{Reader, Writer, checksum};
 use super::Space;
 use super::disk::{self, Disk};
+use crate::clock;
 use crate::errno::{self, Answer, EIO};
 use crate::memory::frames::{self, PAGE};
+use crate::memory::mapped_cache;
 use crate::memory::pages::spill::{self, Extent, Outgoing, Owner, Swap};
 use crate::memory::pages::{self, Pages, Waiting};
 use crate::sched::{self, Lock, WaitQueue};
-use crate::{clock, pressure};
 
 /// The most pages that spill with one flush.
 const BATCH: usize = 1024;
@@ -98,7 +99,9 @@ fn lacks_room(bytes: u64) -> bool {
 /// Spills until so many more bytes fit into memory, if that is possible. No system call may be using a program's memory.
 #[inline]
 pub fn make_room(bytes: u64) {
-    while lacks_room(bytes) && (is_crowded(bytes) || !pressure::make_room(LEAST_FREE_BYTES + bytes)) && spill_some() {}
+    while lacks_room(bytes) && (is_crowded(bytes) || !mapped_cache::make_room(LEAST_FREE_BYTES + bytes)) && spill_some()
+    {
+    }
 }
 
 /// Spills one batch, under the same condition. Returns false if there is none, or if it fails.
