@@ -126,7 +126,7 @@ fn start_on_all_hosts(cluster: &Cluster, is_tuned: bool, processes: &mut Vec<Pro
     let tuned = json!({ "ttl": 20, "loop_wait": 2, "retry_timeout": 3, "synchronous_mode": true });
     let (shared, states) = if is_tuned { (tuned, "async sync") } else { (json!({}), "async async") };
     let standbys = "select string_agg(sync_state, ' ' order by sync_state) from pg_stat_replication \
-                    where state = 'streaming'";
+                    where state = 'streaming' and application_name <> 'pg_basebackup'";
     for host in HOSTS {
         processes.push(start_etcd(cluster, host)?);
     }
