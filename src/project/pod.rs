@@ -12,6 +12,7 @@ use lockstep_cluster::state::{View, Vm, safe_mode};
 use lockstep_compose::Project;
 use lockstep_hypervisor::files::create_private_directory;
 use lockstep_hypervisor::output::print;
+use lockstep_hypervisor::status::Role;
 pub(super) use lockstep_operations::pod::{ANSWER_TIMEOUT, Status, conflict, containers, end, find, is_at_rest};
 use lockstep_operations::pod::{Pod, has_failed};
 use lockstep_operations::services;
@@ -25,7 +26,8 @@ const END_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether a VM has a guest that takes orders. An order waits for the end of a failover.
 pub(super) fn may_answer(vm: &Vm) -> bool {
-    vm.runner().is_some() || (vm.standbys().next().is_some() && !vm.has_ended() && !vm.is_to_boot())
+    let may_take_over = vm.standbys().next().is_some() || vm.replicas.iter().any(|it| it.role == Role::Waiting);
+    vm.runner().is_some() || (may_take_over && !vm.has_ended() && !vm.is_to_boot())
 }
 
 /// The file on which each `run` of this user in a VM holds a shared lock. The kernel does not list their containers.
@@ -135,5 +137,19 @@ impl Stack<'_> {
     /// Stops a container, and returns the states of all.
     pub(super) async fn stop_container(&self, vm: &str, service: &str, grace: Duration) -> anyhow::Result<Vec<Status>> {
         self.pod(vm).stop(service, grace).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lockstep_cluster::records::Replica;
+
+    use super::*;
+
+    #[test]
+    fn a_guest_may_answer_at_each_step_of_a_failover() {
+        let with = |role| Vm { replicas: vec![Replica { role, generation: 1, ..Replica::default() }], ..Vm::default() };
+        let roles = [Role::Backup, Role::Waiting, Role::Unprotected, Role::Retired];
+        assert_eq!(roles.map(|role| may_answer(&with(role))), [true, true, true, false]);
     }
 }

@@ -16,9 +16,10 @@ use lockstep_image::reference::Reference;
 use lockstep_operations::{lifecycle, networks};
 use lockstep_plan::{Container, Local, Observed, Order, Scope, together};
 use lockstep_service::image_volumes;
+use lockstep_spec::program::Program;
 use lockstep_spec::supervised::Versions;
 use lockstep_store::catalogue::Known;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout_at};
 
 pub(crate) use self::targets::{Purpose, Surveyed, Targets};
 use crate::engines::command;
@@ -27,6 +28,8 @@ use crate::{Stack, pod};
 
 /// A VM that does not answer must still be stopped.
 const TIMEOUT_BEFORE_STOP: Duration = Duration::from_secs(3);
+/// The pause before a guest is asked again.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// The label in which Docker Compose keeps the hash of a container's settings.
 const HASH_LABEL: &str = "com.docker.compose.config-hash";
 
@@ -95,6 +98,35 @@ pub(crate) async fn observe(stack: &Stack<'_>, scope: &Scope, intent: Intent) ->
     })
 }
 
+/// The answer of a VM's guest, if it has one and `is_asked`. A plan boots a guest that gives none, so a question that
+/// fails with a host is repeated, and the `limit` begins anew with each generation.
+async fn answer_of<T>(
+    stack: &Stack<'_>,
+    vm: &str,
+    limit: Duration,
+    is_asked: impl Fn(&Program) -> bool,
+    ask: impl AsyncFn() -> anyhow::Result<T>,
+) -> Option<T> {
+    let (mut generation, mut deadline) = (None, Instant::now() + limit);
+    loop {
+        if let Ok(state) = stack.state_of(vm) {
+            if !pod::may_answer(&state) || !is_asked(state.program()) {
+                return None;
+            }
+            if generation.replace(state.generation()) != Some(state.generation()) {
+                deadline = Instant::now() + limit;
+            }
+        }
+        if Instant::now() >= deadline {
+            return None;
+        }
+        if let Ok(Ok(answer)) = timeout_at(deadline, ask()).await {
+            return Some(answer);
+        }
+        sleep(RETRY_AFTER).await;
+    }
+}
+
 /// For each of these VMs that is a pod and answers, the services that run or are about to.
 async fn active_services(
     stack: &Stack<'_>,
@@ -103,8 +135,8 @@ async fn active_services(
 ) -> BTreeMap<String, BTreeSet<String>> {
     let limit = if intent == Intent::Stop { TIMEOUT_BEFORE_STOP } else { pod::ANSWER_TIMEOUT };
     let ask = async |vm: &String| {
-        stack.state_of(vm).ok().filter(|state| pod::may_answer(state) && !state.program().containers.is_empty())?;
-        let all = timeout(limit, stack.statuses(vm)).await.ok()?.ok()?;
+        let all =
+            answer_of(stack, vm, limit, |it| !it.containers.is_empty(), async || stack.statuses(vm).await).await?;
         Some((vm.clone(), all.into_iter().filter(|it| !pod::is_at_rest(it)).map(|it| it.name).collect()))
     };
     join_all(vms.iter().map(ask)).await.into_iter().flatten().collect()
@@ -113,13 +145,10 @@ async fn active_services(
 /// For each of these VMs whose kernel replaces containers and answers, their versions.
 async fn versions(stack: &Stack<'_>, vms: &BTreeSet<String>, intent: Intent) -> BTreeMap<String, Versions> {
     let ask = async |vm: &String| {
-        stack
-            .state_of(vm)
-            .ok()
-            .filter(|it| intent == Intent::Start && pod::may_answer(it) && it.program().is_supervised())?;
-        Some((vm.clone(), timeout(pod::ANSWER_TIMEOUT, stack.pod(vm).versions()).await.ok()?.ok()?))
+        let ask = async || stack.pod(vm).versions().await;
+        Some((vm.clone(), answer_of(stack, vm, pod::ANSWER_TIMEOUT, Program::is_supervised, ask).await?))
     };
-    join_all(vms.iter().map(ask)).await.into_iter().flatten().collect()
+    join_all(vms.iter().filter(|_| intent == Intent::Start).map(ask)).await.into_iter().flatten().collect()
 }
 
 /// Those of these VMs that an earlier release has booted. They get this one's kernel with their next update.
