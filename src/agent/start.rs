@@ -7,10 +7,12 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use lockstep_cluster::files::Directory;
 use lockstep_cluster::local_system::supervisor::is_own_program_installed;
+use lockstep_cluster::scheduling::features;
 use lockstep_cluster::scheduling::processors::{boot_cpu, needs_any_cpu};
 use lockstep_cluster::state::View;
 use lockstep_spec::card::Link;
 use lockstep_spec::launch::{Handover, Start};
+use lockstep_transport::features::Feature;
 use lockstep_transport::roster::{self, Kind};
 
 use super::driver::Driver;
@@ -66,6 +68,11 @@ impl Driver {
         let (host, is_own_program) = (self.own_record(view), is_own_program_installed());
         if is_own_program && self.may_meet_other_cpu(view, replica) {
             add(&["--mixed-hosts"]);
+        }
+        // In a cluster of its own, each host has a storage node, whose release the replica asks for by itself.
+        let is_any_older = || features::check_all(view, &[Feature::READS_BY_REFERENCE]).is_err();
+        if is_own_program && self.roster_host_count().is_none() && is_any_older() {
+            add(&["--older-hosts"]);
         }
         let start = match origin {
             Origin::Boot { .. } => {

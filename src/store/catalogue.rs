@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::chain::config::{Config, NodeId};
 use crate::chain::lineage::Choice;
 use crate::chain::slowness::{Opinion, Opinions};
-use crate::chain::snapshots::{MAX_NAME, Snapshots, is_name};
+use crate::chain::snapshots::{MAX_NAME, Snapshot, Snapshots, is_name};
 use crate::chain::storage::BLOCK_BYTES;
 use crate::clock::random;
 use crate::machine_log;
@@ -81,9 +81,18 @@ pub struct VolumeRecord {
     /// Its snapshots, as the head of the chain has them. The chain makes and deletes them.
     #[serde(default)]
     pub snapshots: Snapshots,
+    /// The same for the [snapshots for machine logs](crate::log_snapshots), which are not among those.
+    #[serde(default, skip_serializing_if = "Snapshots::is_empty")]
+    pub log_snapshots: Snapshots,
 }
 
 impl VolumeRecord {
+    /// Whether these are its snapshots, of both kinds.
+    #[cfg(feature = "node")]
+    pub(crate) fn lists(&self, snapshots: &Snapshots) -> bool {
+        snapshots.of_kind(false).eq(&self.snapshots.0) && snapshots.of_kind(true).eq(&self.log_snapshots.0)
+    }
+
     /// The nodes that the volume waits for: it answers no request until one of them is back. `states` has the nodes that
     /// answer. Empty: the volume works, will do so by itself, or has no copy.
     pub fn awaited_nodes(&self, states: &BTreeMap<NodeId, NodeState>) -> Vec<NodeId> {
@@ -241,9 +250,8 @@ impl Catalogue {
         }
         // A counter would begin again with a new catalogue, and nodes could take the data of an old volume for this
         // one.
-        let (number, chain) = (random(), Config::default());
-        let volume =
-            VolumeRecord { number, size, nodes: nodes.into(), chain, owner: None, snapshots: Snapshots::default() };
+        let (number, (chain, owner, snapshots, log_snapshots)) = (random(), Default::default());
+        let volume = VolumeRecord { number, size, nodes: nodes.into(), chain, owner, snapshots, log_snapshots };
         self.volumes.insert(name.into(), volume);
         self.sized.remove(name);
         Ok(())
@@ -254,7 +262,12 @@ impl Catalogue {
         self.volumes.get(name).ok_or_else(|| CatalogueError::NoVolume(name.into()))
     }
 
-    /// The same, to change it.
+    /// The volume with this number.
+    pub fn numbered(&self, number: u64) -> Option<&VolumeRecord> {
+        self.volumes.values().find(|volume| volume.number == number)
+    }
+
+    /// The volume with this name, to change it.
     pub fn volume_mut(&mut self, name: &str) -> Result<&mut VolumeRecord, CatalogueError> {
         self.volumes.get_mut(name).ok_or_else(|| CatalogueError::NoVolume(name.into()))
     }
@@ -395,7 +408,9 @@ impl Catalogue {
     ) -> Result<Config, CatalogueError> {
         let volume = self.volume_of(number)?;
         if volume.chain == *chain {
-            volume.snapshots.clone_from(snapshots);
+            let own = |(name, snapshot): (&String, &Snapshot)| (name.clone(), *snapshot);
+            [volume.snapshots, volume.log_snapshots] =
+                [false, true].map(|are_for_logs| Snapshots(snapshots.of_kind(are_for_logs).map(own).collect()));
         }
         Ok(volume.chain.clone())
     }

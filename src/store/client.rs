@@ -22,7 +22,7 @@ use crate::chain::config::{Config, NodeId};
 use crate::chain::detours::{Detours, Effect};
 use crate::chain::lineage::LogMark;
 use crate::chain::message::{Consistency, Refusal, Reply, Request, Wish};
-use crate::chain::snapshots::SnapshotError;
+use crate::chain::snapshots::{SnapshotError, is_for_log};
 use crate::chain::storage::{BLOCK_BYTES, Change};
 use crate::clock::{boot_clock_ns, random};
 use crate::extents;
@@ -153,7 +153,7 @@ impl ChainVolume {
     ) -> io::Result<Self> {
         let catalogue = known.changes();
         let newest = known.newest();
-        let volume = newest.catalogue.volumes.values().find(|volume| volume.number == number);
+        let volume = newest.catalogue.numbered(number);
         let volume = volume
             .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, CatalogueError::NoVolume(format!("{number}"))))?;
         let (asks, inbox) = mpsc::unbounded_channel();
@@ -251,13 +251,16 @@ impl ChainVolume {
     /// Keeps the volume as it is now as a snapshot with this name. The snapshot has every change that was completed
     /// before this call, by whatever client, and survives a power failure when this returns.
     pub async fn snapshot(&self, name: &str) -> io::Result<()> {
-        let change = Change::Snapshot { name: name.into(), blocks: self.size / BLOCK_BYTES };
-        self.ask(Wish::Change { change, stable: true }, 1).await.map(drop)
+        self.make_stable(Change::Snapshot { name: users_name(name)?, blocks: self.size / BLOCK_BYTES }).await
     }
 
     /// Deletes a snapshot.
     pub async fn delete_snapshot(&self, name: &str) -> io::Result<()> {
-        let change = Change::DeleteSnapshot { name: name.into() };
+        self.make_stable(Change::DeleteSnapshot { name: users_name(name)? }).await
+    }
+
+    /// Makes a change that carries no data.
+    pub(crate) async fn make_stable(&self, change: Change) -> io::Result<()> {
         self.ask(Wish::Change { change, stable: true }, 1).await.map(drop)
     }
 
@@ -296,6 +299,11 @@ impl ChainVolume {
         };
         timeout(self.patience, work).await?
     }
+}
+
+/// Keeps users away from the snapshots of machine logs.
+fn users_name(name: &str) -> io::Result<String> {
+    if is_for_log(name) { Err(refused(&SnapshotError::Name(name.into()).into())) } else { Ok(name.into()) }
 }
 
 fn refused(refusal: &Refusal) -> io::Error {
@@ -491,7 +499,7 @@ impl Task {
             return;
         }
         let newest = self.catalogue.borrow_and_update().clone();
-        let volume = newest.catalogue.volumes.values().find(|volume| volume.number == self.number);
+        let volume = newest.catalogue.numbered(self.number);
         if let Some(volume) = volume.filter(|volume| volume.chain.blocks > self.client.config().blocks) {
             self.client.on_reply(boot_clock_ns(), 0, Reply::Refused(Refusal::Epoch(volume.chain.clone())), actions);
         }
@@ -500,7 +508,7 @@ impl Task {
     /// A volume can move to other nodes, until none is left of those that the client began with.
     fn follow_nodes(&mut self) {
         let newest = self.known.newest();
-        if let Some(volume) = newest.catalogue.volumes.values().find(|volume| volume.number == self.number) {
+        if let Some(volume) = newest.catalogue.numbered(self.number) {
             self.client.set_nodes(&volume.nodes);
             self.links.retain(|node, _| newest.catalogue.nodes.contains_key(node));
         }

@@ -20,6 +20,7 @@
 //! | [`layers`] | names the hidden volume of a VM |
 //! | [`wire`], [`link`] | frames, and the connections that carry them |
 //! | [`machine_log`] | replicates the log of a virtual machine over a quorum of nodes |
+//! | [`log_snapshots`] | the snapshots of volumes to which machine logs refer |
 
 #[cfg(feature = "node")]
 pub mod blocks;
@@ -33,6 +34,7 @@ mod extents;
 pub mod growth;
 pub mod layers;
 pub mod link;
+pub mod log_snapshots;
 pub mod machine_log;
 pub mod marks;
 pub mod nbd;

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use lockstep_transport::accept::with_write_timeout;
 use lockstep_transport::deferral::Deferral;
+use lockstep_transport::features::Features;
 use lockstep_transport::{Service, Stream};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -185,6 +186,13 @@ pub(crate) async fn room(node: &NodeRecord) -> Option<u64> {
     let mut stream = call(Some(node.address.clone()), Caller::State).await.ok()?;
     let (state, extension, _) = read_extended::<NodeState, Extension>(&mut stream).await.ok()?;
     extension.filter(|_| state.log_node == node.log_node).map(|(.., room)| room)
+}
+
+/// What the node at `address` can do. `None`: it does not answer.
+pub(crate) async fn features(address: String) -> Option<Features> {
+    let mut stream = call(Some(address), Caller::Version).await.ok()?;
+    let (_, names, _) = read_extended::<String, String>(&mut stream).await.ok()?;
+    Some(Features::parse(&names?))
 }
 
 /// How many clients of a volume are connected to a node. `None`: it does not answer.

@@ -46,6 +46,7 @@ declare! {
         SCHEDULES = "schedules", "scheduled snapshots";
         CLUSTER_SHUTDOWN = "cluster-shutdown", "the end of VMs before the majority powers off";
         FETCHES_ATTACHED = "attached-images", "images that are attached to a running guest";
+        READS_BY_REFERENCE = "reads-by-reference", "restoring a log that has reads by reference";
     }
     OF_REPLICAS {
         NEW_CHECKPOINTS = "new-checkpoints", "checkpoints on demand";
@@ -59,6 +60,7 @@ declare! {
         PORTABLE_GUESTS = "portable-guests", "guests that run on any processor";
         START_FROM_ONE_COPY = "start-from-one-copy", "the start of a volume from one copy";
         TRIALS = "trials", "trials of its speed";
+        LOG_SNAPSHOTS = "log-snapshots", "snapshots of volumes for machine logs";
     }
 }
 

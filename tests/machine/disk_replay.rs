@@ -193,7 +193,7 @@ fn another_answer_of_the_disk_is_another_execution() {
                 bytes[0] ^= 1;
                 true
             }
-            Outcome::Done | Outcome::Failed | Outcome::ReadElsewhere { .. } => any,
+            Outcome::Done | Outcome::Failed | Outcome::ReadElsewhere { .. } | Outcome::ReadByReference(_) => any,
         })
     });
     other_bytes.divergence();

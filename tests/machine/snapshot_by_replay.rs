@@ -48,6 +48,7 @@ fn snapshots<R: Read + Send + 'static>(
     let replayed = snapshot_maker::make(
         log,
         when,
+        None,
         &Arc::default(),
         |_| (),
         move |snapshot| {

@@ -124,7 +124,7 @@ fn disk_stress(options: &str) -> Setup {
 }
 
 /// Waits until that guest has reached `goal`, and sets the next one.
-fn goes_on(console: &Console, goal: &mut u64) {
+pub fn goes_on(console: &Console, goal: &mut u64) {
     console.sees("the stress test goes on", |seen| {
         let text = seen.text();
         assert!(!text.contains("WRONG") && seen.ended.is_none(), "{text}");

@@ -15,6 +15,7 @@ mod outage;
 mod owners;
 mod postgres;
 mod priority;
+mod references;
 mod restored_postgres;
 mod s3;
 mod sick_disks;

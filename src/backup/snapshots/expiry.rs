@@ -71,8 +71,9 @@ mod tests {
             row.as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
             rows.insert(index.to_string(), serde_json::from_value(row).unwrap());
         }
-        let (mut catalogue, (nodes, chain, owner, snapshots)) = (Catalogue::default(), Default::default());
-        let volume = VolumeRecord { number: 1, size: 4096, nodes, chain, owner, snapshots };
+        let (mut catalogue, (nodes, chain, owner, snapshots, log_snapshots)) =
+            (Catalogue::default(), Default::default());
+        let volume = VolumeRecord { number: 1, size: 4096, nodes, chain, owner, snapshots, log_snapshots };
         catalogue.volumes.insert("renamed".into(), volume);
         expired(&rows, &catalogue, &short.iter().copied().collect(), now_ms).into_iter().map(|it| it.name).collect()
     }

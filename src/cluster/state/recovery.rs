@@ -194,8 +194,9 @@ mod tests {
     /// Recovers a volume of three nodes on node 1. Its disk has records of epoch 12, and entered the chain at `since`.
     fn recovered(chain: &str, since: Option<u64>, accepted: &[String]) -> (VolumeOutcome, VolumeRecord) {
         let owner = Some(Owner { number: 3, is_live: true, metadata: Default::default() });
-        let (chain, snapshots) = (Config::parse(9, chain).unwrap(), Default::default());
-        let volume = VolumeRecord { number: 7, size: BLOCK_BYTES, nodes: vec![1, 2, 3], chain, owner, snapshots };
+        let (chain, (snapshots, log_snapshots)) = (Config::parse(9, chain).unwrap(), Default::default());
+        let volume =
+            VolumeRecord { number: 7, size: BLOCK_BYTES, nodes: vec![1, 2, 3], chain, owner, snapshots, log_snapshots };
         let mut catalogue = Catalogue::default();
         catalogue.volumes.insert("v".into(), volume);
         let mut contents = Contents { last: Version { epoch: 12, number: 1 }, ..Contents::default() };

@@ -23,6 +23,7 @@ use super::image::{Buffer, Image, ImageError};
 use super::metadata::{ImageMetadata, MetadataError};
 use super::port::Waker;
 use super::queue::{Comparison, Job, Queue};
+use super::references::References;
 use crate::status::DiskStatus;
 
 mod batches;
@@ -85,6 +86,8 @@ pub struct State {
     pub flaw: Option<Flaw>,
     /// The parts that new backups lack. A copy ends when its owner drops it.
     pub copies: Vec<Weak<Mutex<ToCopy>>>,
+    /// Which reads of the live guest are logged by reference. None is once its owner drops this.
+    pub references: Weak<References>,
     /// The newest entry that concerned this disk, and whether the guest asked for any change.
     pub last_entry: u64,
     pub changed: bool,
@@ -129,6 +132,7 @@ impl State {
             checked: false,
             flaw: None,
             copies: Vec::new(),
+            references: Weak::new(),
             last_entry: 0,
             changed: false,
             counters: DiskStatus::default(),

@@ -30,9 +30,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use lockstep_arbiter::versioned_file::{Directory, Folder, Published, Version, VersionedFile, VersionedFileError};
-use lockstep_store::catalogue::Writer;
+use lockstep_store::catalogue::{Known, Writer};
 use lockstep_store::machine_log::client::Progress;
 use nix::libc;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::metadata::{ImageMetadata, MAX_BYTES, MetadataError};
@@ -60,6 +61,11 @@ pub trait Fencing: Send + Sync {
     /// The numbers of the volumes that make up the image.
     fn volumes(&self) -> Vec<u64> {
         Vec::new()
+    }
+
+    /// Their catalogue, and the runtime of the connections to their nodes.
+    fn store(&self) -> Option<(Known, Handle)> {
+        None
     }
 
     /// This host writes the machine log with this number. Volumes note with each change how much of it is durable.

@@ -5,6 +5,7 @@
 //! | [`spec`] | parses the `--disk` option |
 //! | [`port`] | connects the vCPU thread, the disk threads and the replication protocol |
 //! | [`queue`] | decides which request may begin, and which waits for what (pure data) |
+//! | `references` | decides which reads are logged by reference (pure data) |
 //! | `engine` | runs the threads that carry out requests |
 //! | `prefix` | finds out which early writes an image has already |
 //! | [`image`] | builds whole requests from single system calls |
@@ -41,6 +42,7 @@ pub mod port;
 mod prefix;
 mod qcow2;
 pub mod queue;
+pub(crate) mod references;
 pub mod spec;
 mod volumes;
 
@@ -198,6 +200,12 @@ pub enum DiskError {
     )]
     Broken {
         /// The image.
+        path: PathBuf,
+    },
+    /// The backup gets no answer for the reads that its log has by reference.
+    #[error("the storage nodes of {} do not answer this host's reads", path.display())]
+    Silent {
+        /// The volume.
         path: PathBuf,
     },
     /// A piece of a copy lies outside of the image.

@@ -12,6 +12,7 @@
 
 pub mod copying;
 mod hold;
+mod references;
 mod role;
 
 use std::io;
@@ -34,6 +35,7 @@ use super::open::{Opened, Owner, open_growing, with_faults};
 use super::queue::{Comparison, OwnRead, Queue, ReadBudget};
 use super::spec::{DiskSpec, Mode};
 use super::{DiskError, Mismatch};
+use crate::execution::references::ReferenceReader;
 use crate::execution::{Disk, DiskReplayError};
 use crate::status::DiskStatus;
 use crate::status::space::VolumeInodes;
@@ -61,6 +63,7 @@ pub struct DiskPort {
     metadata_lock: Mutex<()>,
     parts: Vec<u64>,
     keeps_layers: bool,
+    reference_reader: Option<Arc<ReferenceReader>>,
     /// Keeps the locks until the threads have ended.
     _locks: Vec<Lock>,
 }
@@ -97,6 +100,7 @@ impl DiskPort {
     fn start(spec: &DiskSpec, owner: Owner, opened: Opened) -> Result<Arc<Self>, DiskError> {
         let Opened { image, parts, keeps_layers, locks, metadata, metadata_path, fences, seen, contents } = opened;
         let queue = Queue::new(spec.mode, spec.backup_reads, image.align());
+        let store = fences.as_ref().and_then(|fences| fences.store());
         let shared = Shared::new(image, spec.file.clone(), fences, State::new(queue, metadata, seen, contents));
         let started = shared.start();
         let threads = started.map_err(|source| DiskError::Image {
@@ -117,6 +121,7 @@ impl DiskPort {
             metadata_lock: Mutex::default(),
             parts,
             keeps_layers,
+            reference_reader: store.map(|(known, runtime)| ReferenceReader::new(known, runtime)),
             _locks: locks,
         }))
     }
@@ -212,6 +217,7 @@ impl DiskPort {
     pub fn broken(&self) -> Option<DiskError> {
         let flaw = self.shared.state().flaw;
         flaw.map(|flaw| self.flaw(flaw))
+            .or_else(|| self.is_replay_stuck().then(|| DiskError::Silent { path: self.path() }))
     }
 
     fn flaw(&self, flaw: Flaw) -> DiskError {
@@ -340,7 +346,9 @@ impl DiskPort {
         let mut state = self.shared.state();
         let mut to_copy_bytes = 0;
         state.each_copy(|copy| to_copy_bytes += copy.left_bytes());
+        let resolved_bytes = self.reference_reader.as_ref().map_or(0, |reader| reader.read_bytes());
         DiskStatus {
+            referenced_bytes: state.counters.referenced_bytes + resolved_bytes,
             in_flight: state.queue.in_flight() as u64,
             held: if self.mode == Mode::Shared && state.queue.is_live() { state.queue.held() as u64 } else { 0 },
             to_copy_bytes,
@@ -426,6 +434,10 @@ impl Disk for DiskPort {
         let mut state = self.shared.state();
         state.queue.set_has_room(has_room);
         state.last_entry = state.last_entry.max(entry);
+        if let Some(references) = state.references.upgrade() {
+            let changes = requests.iter().map(|request| &request.operation).filter(|operation| operation.changes());
+            changes.filter_map(Operation::extent).for_each(|extent| references.table().note_change(extent));
+        }
         for request in requests {
             state.changed |= request.operation.changes();
             if at_once(&request.operation) {
@@ -460,8 +472,13 @@ impl Disk for DiskPort {
         self.backup_reads && self.shared.state().queue.batch_elsewhere()
     }
 
+    fn by_reference(&self, completions: &Completions) -> Option<Completions> {
+        self.with_references(completions)
+    }
+
     fn completed(&self, entry: u64, completions: &Completions) {
         let mut state = self.shared.state();
+        state.references.upgrade().inspect(|references| references.table().logged(entry));
         state.last_entry = state.last_entry.max(entry);
         if state.queue.completed(entry, completions) && state.queue.has_work(boot_clock_ns()) {
             self.shared.one_is_ready();

@@ -111,7 +111,7 @@ impl Item {
 }
 
 /// A read of up to so many bytes is small: of metadata, for example, and not part of a scan.
-const SMALL_READ: u64 = 16 << 10;
+pub(super) const SMALL_READ: u64 = 16 << 10;
 
 /// The bytes of all reads at which large ones stop, and small ones.
 #[derive(Clone, Copy, Debug)]
@@ -484,6 +484,11 @@ impl Queue {
     /// Whether no host is changing a shared image: it is this one's, and no change is running.
     pub(super) fn is_quiescent(&self) -> bool {
         self.live && self.owns_image && self.running_changes == 0
+    }
+
+    /// The ranges of all changes in flight: (position, length).
+    pub(super) fn changed_extents(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.items.values().filter(|item| !item.is_read()).filter_map(|item| item.operation.extent())
     }
 
     /// Whether there are completions for the guest.

@@ -5,6 +5,7 @@ pub mod captures;
 mod digest_times;
 pub mod file_log;
 pub mod recorder;
+pub mod references;
 pub mod replayer;
 pub(crate) mod role_switch;
 pub mod schedule;
@@ -132,6 +133,10 @@ pub trait Disk: Send + Sync {
     fn backup_reads(&self) -> bool {
         false
     }
+    /// The completions that were just taken, if the log gets references in place of some of their data.
+    fn by_reference(&self, _completions: &Completions) -> Option<Completions> {
+        None
+    }
     /// These completions were given to the live guest, logged as `entry`.
     fn completed(&self, _entry: u64, _completions: &Completions) {}
     /// The replayed guest made `requests`, which is `entry` in the log.
@@ -150,6 +155,9 @@ pub enum DiskReplayError {
     /// The log has no data for a read, and this host was not configured to read it from the disk.
     #[error("the primary runs with reads=backup: use reads=backup with --disk on this host, too")]
     NotHere,
+    /// The log has a reference for a read, and there are no storage nodes to ask.
+    #[error("the log has only references to a volume in place of the data of disk reads")]
+    NoVolume,
     /// This host read other data than the primary.
     #[error("this host read different data from the disk than the primary (request {0})")]
     OtherBytes(u64),
@@ -188,6 +196,8 @@ pub struct Backends {
     pub network: std::sync::Arc<dyn Network>,
     /// The disk.
     pub disk: std::sync::Arc<dyn Disk>,
+    /// Where a replay gets the data of reads that its log has by reference.
+    pub references: Option<std::sync::Arc<references::ReferenceReader>>,
     /// The system calls of Linux programs that a replay prints. A live machine prints those that its command line
     /// names.
     pub system_calls: Option<CallNames>,
@@ -197,7 +207,7 @@ impl Backends {
     /// A console, no network and no disk.
     pub fn console(console: std::sync::Arc<dyn Console>) -> Self {
         let (network, disk) = (std::sync::Arc::new(NoNetwork), std::sync::Arc::new(NoDisk));
-        Backends { console, network, disk, system_calls: None }
+        Backends { console, network, disk, references: None, system_calls: None }
     }
 }
 

@@ -229,6 +229,8 @@ impl<L: Log> Recorder<L> {
     fn disk_completions(&mut self, at: ExecutionPoint, completions: Completions) -> Result<Event, Halt> {
         let (logged, whole) = if self.backends.disk.backup_reads() {
             (completions.iter().map(without_data).collect(), Some(completions))
+        } else if let Some(logged) = self.backends.disk.by_reference(&completions) {
+            (logged, Some(completions))
         } else {
             (completions, None)
         };

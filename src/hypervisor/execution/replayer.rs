@@ -1,5 +1,6 @@
 //! Replays a log: gives the machine all answers and events from the log, and checks all its outputs against the log.
 
+use super::references::Resolver;
 use super::{Backends, DiskReplayError, has_flush};
 use lockstep_machine::log::describe::describe;
 use lockstep_machine::log::entry::{Body, Entry, output_check};
@@ -35,6 +36,10 @@ pub trait Source {
     fn next_entry(&mut self, at: ExecutionPoint) -> Result<(u64, &Entry), Halt>;
     /// Takes the entry that one of the calls above has returned.
     fn take(&mut self) -> Option<Entry>;
+    /// Some of the entries that have arrived, from the next one on.
+    fn upcoming(&self) -> &[Entry] {
+        &[]
+    }
     /// The owner of the machine has requested a stop.
     fn abandoned(&self) -> bool;
     /// Whether the guest has run for much too long without reaching the next entry.
@@ -76,6 +81,7 @@ pub struct Tally {
 pub struct Replayer<S> {
     source: S,
     backends: Backends,
+    resolver: Resolver,
     tally: Tally,
     /// The guest's ticks since the latest clock value in the log, as a time in nanoseconds.
     ticks_ns: u64,
@@ -93,6 +99,7 @@ impl<S: Source> Replayer<S> {
     pub fn new(source: S, backends: Backends) -> Self {
         Replayer {
             source,
+            resolver: Resolver::new(backends.references.clone()),
             backends,
             tally: Tally::default(),
             ticks_ns: 0,
@@ -182,7 +189,9 @@ impl<S: Source> Replayer<S> {
 
     /// Delivers the disk completions that are the next entry. Reads data from the disk if the log does not have it.
     fn disk_completions(&mut self, at: ExecutionPoint, number: u64) -> Result<Option<Event>, Halt> {
-        let elsewhere = |completion: &Completion| matches!(completion.outcome, Outcome::ReadElsewhere { .. });
+        let elsewhere = |completion: &Completion| {
+            matches!(completion.outcome, Outcome::ReadElsewhere { .. } | Outcome::ReadByReference(_))
+        };
         let left_here = match &self.source.next_entry(at)?.1.body {
             Body::Disk(completions) => completions.iter().any(elsewhere).then(|| completions.clone()),
             _ => None,
@@ -206,15 +215,19 @@ impl<S: Source> Replayer<S> {
         number: u64,
         mut completions: Completions,
     ) -> Result<Completions, Halt> {
-        self.backends.disk.replayed_completed(number, &mut completions).map_err(|error| match error {
+        let resolved = self.resolver.resolve(&mut completions, self.source.upcoming(), &|| self.source.abandoned());
+        let filled = resolved.and_then(|()| self.backends.disk.replayed_completed(number, &mut completions));
+        filled.map_err(|error| match error {
+            DiskReplayError::Read(_) if self.source.abandoned() => Halt::Requested(at),
             DiskReplayError::OtherBytes(_) | DiskReplayError::NoSuchRequest(_) => {
                 self.has_disk_failed = true;
                 let difference = Difference::Kind { logged: error.to_string(), found: "the disk's own answer".into() };
                 Halt::Diverged(Box::new(Divergence { entry: number, at, difference }))
             }
-            DiskReplayError::NoDisk | DiskReplayError::NotHere | DiskReplayError::Read(_) => {
-                Halt::Failed { what: "replay a disk read", source: Box::new(error) }
-            }
+            DiskReplayError::NoDisk
+            | DiskReplayError::NotHere
+            | DiskReplayError::NoVolume
+            | DiskReplayError::Read(_) => Halt::Failed { what: "replay a disk read", source: Box::new(error) },
         })?;
         self.backends.console.wait_for_disk(&*self.backends.disk);
         Ok(completions)

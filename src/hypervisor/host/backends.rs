@@ -52,6 +52,7 @@ impl HostBackends {
         }
         if let Some(disk) = &self.disk {
             backends.disk = disk.clone();
+            backends.references = disk.reference_reader();
         }
         backends
     }

@@ -43,6 +43,7 @@ use super::outgoing::Batch;
 use super::state::{HostState, NextRole, refuse};
 use super::{HostError, images, log_copy};
 use crate::disk::DiskError;
+use crate::execution::references::references;
 use crate::migration::target::{Checkpoint, Incomplete, RestoreError, Target};
 use crate::net::port::Port;
 use crate::status::Role;
@@ -222,6 +223,11 @@ impl<'a> Driver<'a> {
             self.host.rate.add(log.len() as u64);
             if self.protocol.common().is_verified() {
                 incoming.verify(self.protocol.awaited());
+            }
+            if let Some(copy) = &mut self.host.log_copy
+                && self.role.entries.iter().flat_map(references).next().is_some()
+            {
+                copy.give_up_for_references();
             }
             incoming.push(self.role.entries.drain(..), sent_at);
             if let Some(copy) = &mut self.host.log_copy {

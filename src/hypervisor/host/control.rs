@@ -121,6 +121,8 @@ pub struct ReplicaSettings {
     pub pair: PairSettings,
     /// Another kind of processor may have written the machine log, or may restore it.
     pub has_mixed_hosts: bool,
+    /// A host of release 0.8 that has no storage node may restore it.
+    pub has_older_restorer: bool,
 }
 
 /// The status of this host, and the operator's requests.

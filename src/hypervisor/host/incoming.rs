@@ -311,6 +311,10 @@ impl Source for IncomingSource {
         entry
     }
 
+    fn upcoming(&self) -> &[Entry] {
+        self.taken.as_slices().0
+    }
+
     fn is_stuck(&self) -> bool {
         self.incoming.state().overdue == Some(self.number)
     }

@@ -34,6 +34,9 @@ enum GivenUp {
     /// The copy has reached its maximum size.
     #[error("it has reached its limit of {0} bytes")]
     Limit(u64),
+    /// The file could not be replayed.
+    #[error("the log has reads by reference; with --log, it has their data")]
+    References,
 }
 
 /// What a copy starts from.
@@ -154,6 +157,14 @@ impl LogCopy {
     /// Why the copy was given up, if it was.
     pub fn given_up(&self) -> Option<&str> {
         self.given_up.0.get().map(String::as_str)
+    }
+
+    /// The next entries have reads by reference. Only a scratch copy gets those.
+    pub fn give_up_for_references(&mut self) {
+        if self.batches.is_some() {
+            self.given_up.give_up(&self.path, &GivenUp::References);
+            self.batches = None;
+        }
     }
 
     /// Adds a batch without waiting.

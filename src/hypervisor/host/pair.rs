@@ -96,8 +96,11 @@ pub async fn run(site: HostConfig, start: Start) -> Result<PairEnd, HostError> {
     let network_task = backends.network.clone().map(|port| task::spawn(port.run()));
     let relief = control.keeper().map(|keeper| task::spawn(relief::follow(keeper.clone(), control.clone())));
     let arbiter = BootArbiter::new(arbiter, matches!(start, Start::Primary(_)));
+    let mut terms = Terms::new(&me, control.settings().pair.clone());
+    terms.takes_references = backends.disk.as_ref().is_some_and(|disk| disk.reference_reader().is_some())
+        && (log_settings.file.is_none() || log_settings.scratch);
     let mut host = HostState {
-        terms: Terms::new(&me, control.settings().pair.clone()),
+        terms,
         pairing: Pairing::Equal,
         guest_cpu: None,
         arbiter_client: ArbiterClient::new(arbiter.clone(), me.clone(), Times::default())

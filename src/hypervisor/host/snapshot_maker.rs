@@ -16,6 +16,7 @@ use crate::console::state::MAX_OUTPUT;
 use crate::execution::Backends;
 use crate::execution::captures::{Moment, When};
 use crate::execution::file_log::{FileSource, Watch};
+use crate::execution::references::ReferenceReader;
 use crate::migration::precopy::CopyError;
 use crate::migration::snapshot;
 use crate::migration::state::GuestState;
@@ -44,6 +45,7 @@ impl Snapshot<'_> {
 pub fn make<R: Read + Send + 'static>(
     mut reader: LogReader<R>,
     when: When,
+    references: Option<Arc<ReferenceReader>>,
     watch: &Arc<Watch>,
     progress: impl Fn(u64),
     each: impl FnMut(Snapshot<'_>) -> anyhow::Result<()>,
@@ -54,7 +56,7 @@ pub fn make<R: Read + Send + 'static>(
     if let Some(state) = &state {
         console.restore(&state.console, state.position.entries());
     }
-    let backends = Backends::console(console.clone());
+    let backends = Backends { references, ..Backends::console(console.clone()) };
     // The vCPU thread may not create files. So it waits while this thread makes the snapshot.
     let (to_write, captures) = mpsc::channel::<(Moment, Captured)>();
     let (written, results) = mpsc::channel();

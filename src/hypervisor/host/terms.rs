@@ -22,6 +22,9 @@ pub(super) struct Terms {
     /// Of a primary: the images that are attached to its guest. A backup opens them before it asks for the guest's state.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub images: Vec<RootId>,
+    /// Whether its log may have reads by reference: it can read the volumes' snapshots, and records no file with `--log`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub takes_references: bool,
     /// Of a primary.
     #[serde(flatten)]
     pub pair: PairSettings,

@@ -89,6 +89,8 @@ pub struct DiskStatus {
     pub reads: u64,
     /// Their bytes.
     pub read_bytes: u64,
+    /// The bytes of the reads that this host has logged or replayed by reference.
+    pub referenced_bytes: u64,
     /// Writes that this host made.
     pub writes: u64,
     /// Their bytes.

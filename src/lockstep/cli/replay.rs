@@ -103,7 +103,7 @@ pub(super) fn replay_to<R: Read + Send + 'static>(
 ) -> anyhow::Result<Replayed> {
     let has_disk = reader.boot().needs_disk();
     let to = file.to_owned();
-    let replayed = snapshot_maker::make(reader, when, watch, progress, move |snapshot| {
+    let replayed = snapshot_maker::make(reader, when, None, watch, progress, move |snapshot| {
         replace(&to, |out| Ok(snapshot.write(out)?))
     })?;
     ensure!(replayed.stopped_at.is_some(), "the recorded run ends before that moment, so there is no snapshot of it");

@@ -8,7 +8,7 @@ use anyhow::{Context, bail};
 use lockstep_cluster::files::space::{ImagesOfLogs, delete, unneeded_images};
 use lockstep_cluster::records::replica_entry::reachable;
 use lockstep_health::web::{Metrics, Report, Source};
-use lockstep_hypervisor::host::machine_log::replayer::WithImages;
+use lockstep_hypervisor::host::machine_log::replayer::{NodeReplayer, OpeningImage};
 use lockstep_hypervisor::process::{raise_descriptor_limit, runtime};
 use lockstep_hypervisor::units;
 use lockstep_image::roots::Roots;
@@ -170,14 +170,16 @@ pub fn run(args: StoreArgs) -> anyhow::Result<ExitCode> {
         let images = Roots::at(args.images.unwrap_or_else(|| own_images(&data)));
         let arbiter = args.catalogue.arbiter.clone();
         let _fetching = lockstep_cluster::files::images::fetch_when_needed(&arbiter, Some(images.clone()))?;
-        let replayer = WithImages(Box::new(move |id| {
+        let open_image = Box::new(move |id| -> OpeningImage {
             let (arbiter, images) = (arbiter.clone(), images.clone());
             Box::pin(async move { lockstep_cluster::files::images::open(&arbiter, id, Some(images)).await })
-        }));
+        });
         let plan = Plan { id, data, site, archive: args.archive, listener, nbd, register };
         let policy = Policy { every: Duration::from_secs(args.snapshot_every), history: args.history, archive };
-        let snapshots =
-            |known, me| retention.preferring_hosts(args.prefer_host_snapshots).run(known, me, policy, replayer);
+        let snapshots = |known: Known, me| {
+            let replayer = NodeReplayer { open_image, known: known.clone() };
+            retention.preferring_hosts(args.prefer_host_snapshots).run(known, me, policy, replayer)
+        };
         let stopped = async {
             stopped.await;
             lockstep_cluster::local_system::shutdown::await_replicas().await;

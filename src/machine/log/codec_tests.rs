@@ -33,6 +33,12 @@ fn completion(id: u64, outcome: Outcome) -> Completion {
     Completion { id, outcome }
 }
 
+/// A read of so many bytes, with the same value in all other fields.
+fn by_reference(bytes: u32, value: u64) -> Outcome {
+    let (volume, snapshot, at, check) = (value, (value, value), value, value);
+    Outcome::ReadByReference(crate::machine::blocks::Reference { volume, snapshot, at, bytes, check })
+}
+
 fn digest(pages: Vec<PageCheck>) -> Digest {
     Digest { memory: 0x77, registers: [0; 18], system: 0, fpu: 0, devices: 0, pages }
 }
@@ -127,6 +133,10 @@ fn documented() -> Vec<(Entry, &'static [u8])> {
                 ]),
             ),
             b"\x0f\x04\x09\x09\x03\x0dsector\x17\x8a\x02\x02\x08\x01\x02\x03\x04\x05\x06\x07\x08",
+        ),
+        (
+            entry(413, 0, Body::Disk(vec![completion(3, by_reference(4096, 9))])),
+            b"\x07\x04\x03\x1d\x01\x02\x40\x09\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0\x13\x13\x13",
         ),
         (entry(413, 0, Body::WallClock(1_700_000_000_000_000_000)), b"\x07\x06\x00\x00\x2a\x36\xfe\x9c\x97\x17"),
         (entry(413, 0, Body::Control(Control::Pause)), &[0x07, 0x05, 0]),
@@ -251,6 +261,7 @@ fn the_extremes_come_back() {
                 MAX_COUNT
             ]),
         ),
+        entry(max, max, Body::Disk(vec![completion(LAST_ID, by_reference(MAX_REQUEST as u32, max)); MAX_COUNT])),
         entry(max, max, Body::Control(Control::Reset)),
         entry(max, max, Body::End(EndReason::CannotExecute(max))),
     ];
@@ -392,6 +403,7 @@ fn disk_entries_that_are_none_are_refused_by_name_and_before_they_are_waited_for
         (vec![completion(0, Outcome::Read(vec![0; MAX_REQUEST / 2 + 1])); 2], ReadLength(MAX_REQUEST as u64 / 2 + 1)),
         (vec![completion(0, Outcome::ReadElsewhere { bytes: 0, check: 0 })], ReadLength(0)),
         (vec![completion(0, Outcome::ReadElsewhere { bytes: 262_145, check: 0 })], ReadLength(262_145)),
+        (vec![completion(0, by_reference(0, 0))], ReadLength(0)),
     ] {
         assert_eq!(unencodable(&[entry(2, 0, Body::Disk(completions))]), error);
     }

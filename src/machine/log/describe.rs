@@ -166,6 +166,7 @@ fn read_bytes(outcome: &Outcome) -> usize {
     match outcome {
         Outcome::Read(bytes) => bytes.len(),
         Outcome::ReadElsewhere { bytes, .. } => *bytes as usize,
+        Outcome::ReadByReference(reference) => reference.bytes as usize,
         Outcome::Done | Outcome::Failed => 0,
     }
 }

@@ -94,8 +94,32 @@ pub enum Outcome {
         /// Their 64-bit XXH3.
         check: u64,
     },
+    /// Only in a log: the data is missing, and the replay reads it from a snapshot of a volume.
+    ReadByReference(Reference),
     /// An I/O error.
     Failed,
+}
+
+impl Outcome {
+    /// That of a [`ReadByReference`](Self::ReadByReference).
+    pub fn reference(&self) -> Option<Reference> {
+        if let Outcome::ReadByReference(reference) = self { Some(*reference) } else { None }
+    }
+}
+
+/// Where storage nodes have the data of a read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Reference {
+    /// The number of the volume.
+    pub volume: u64,
+    /// The epoch and the number of the record that has made the snapshot.
+    pub snapshot: (u64, u64),
+    /// The position in it, in bytes.
+    pub at: u64,
+    /// How many bytes.
+    pub bytes: u32,
+    /// Their 64-bit XXH3.
+    pub check: u64,
 }
 
 /// A completed request.

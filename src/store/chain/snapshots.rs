@@ -7,10 +7,17 @@ use serde::{Deserialize, Serialize};
 
 use super::storage::{Change, Record, Version};
 
-/// The most snapshots of a volume. The arbiter's catalogue lists them all.
+/// The most snapshots that users may make of a volume, and that machine logs may. The arbiter's catalogue lists them all.
 pub const MAX_SNAPSHOTS: usize = 256;
 /// The most bytes in the name of a volume or a snapshot.
 pub const MAX_NAME: usize = 200;
+/// Begins the names of the [snapshots for machine logs](crate::log_snapshots). No user's snapshot has a `/`.
+pub(crate) const LOG_PREFIX: &str = "log/";
+
+/// Whether this is the name of a snapshot for a machine log.
+pub(crate) fn is_for_log(name: &str) -> bool {
+    name.starts_with(LOG_PREFIX)
+}
 
 /// Whether this can be the name of a volume or a snapshot. `VOLUME@SNAPSHOT` names a snapshot.
 pub fn is_name(name: &str) -> bool {
@@ -55,12 +62,26 @@ pub enum SnapshotError {
 }
 
 impl Snapshots {
+    /// Whether there is none.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Those that are for machine logs, or those that are not.
+    pub(crate) fn of_kind(&self, are_for_logs: bool) -> impl Iterator<Item = (&String, &Snapshot)> {
+        self.0.iter().filter(move |(name, _)| is_for_log(name) == are_for_logs)
+    }
+
     /// Whether a record with this change may be the next one.
     pub fn check(&self, change: &Change) -> Result<(), SnapshotError> {
         match change {
-            Change::Snapshot { name, .. } if !is_name(name) => Err(SnapshotError::Name(name.clone())),
+            Change::Snapshot { name, .. } if !is_name(name) && !is_for_log(name) => {
+                Err(SnapshotError::Name(name.clone()))
+            }
             Change::Snapshot { name, .. } if self.0.contains_key(name) => Err(SnapshotError::Exists(name.clone())),
-            Change::Snapshot { .. } if self.0.len() >= MAX_SNAPSHOTS => Err(SnapshotError::TooMany),
+            Change::Snapshot { name, .. } if self.of_kind(is_for_log(name)).count() >= MAX_SNAPSHOTS => {
+                Err(SnapshotError::TooMany)
+            }
             Change::DeleteSnapshot { name } if !self.0.contains_key(name) => Err(SnapshotError::Missing(name.clone())),
             Change::Snapshot { .. }
             | Change::DeleteSnapshot { .. }

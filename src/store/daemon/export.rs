@@ -73,7 +73,7 @@ impl Export {
             return None;
         }
         let newest = self.known.newest();
-        let volume = newest.catalogue.volumes.values().find(|volume| volume.number == self.number);
+        let volume = newest.catalogue.numbered(self.number);
         match volume.and_then(|volume| volume.owner.as_ref()) {
             Some(owner) => (!owner.is_live).then_some(owner.number),
             None => Some(0),

@@ -1,5 +1,6 @@
 //! Finds the machine logs on this node that have lost a node or a copy and have no writer, and has them
-//! [repaired](crate::machine_log::repair). Removes the copies that new ones have replaced.
+//! [repaired](crate::machine_log::repair). Removes the copies that new ones have replaced, and the snapshots of volumes
+//! that ended logs have left.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::Shared;
+use crate::log_snapshots;
 use crate::machine_log::client::LogAccess;
 use crate::machine_log::repair::lost_nodes;
 use crate::machine_log::writer::Settings;
@@ -18,6 +20,8 @@ const PAUSE: Duration = Duration::from_secs(2);
 const SILENCE: Duration = Duration::from_secs(10);
 /// The longest time between two looks for old copies.
 const REMOVAL_PAUSE: Duration = Duration::from_secs(60);
+/// How long the snapshots of an ended log stay. Its backup may still replay its last entries.
+const ENDED_PAUSE: Duration = log_snapshots::READ_TIMEOUT.saturating_add(PAUSE);
 
 /// Repairs one log at a time, for ever.
 pub(super) async fn repair(shared: Arc<Shared>) {
@@ -66,5 +70,28 @@ pub(super) async fn remove_old_copies(shared: Arc<Shared>) {
         }
         // After a start, the copies are opened later than the catalogue is read.
         let _ = timeout(REMOVAL_PAUSE, changes.changed()).await;
+    }
+}
+
+/// Deletes the [snapshots](log_snapshots) to which no log can refer any more, of the volumes whose head this node is.
+/// For ever.
+pub(super) async fn delete_left_snapshots(shared: Arc<Shared>) {
+    let mut changes = shared.known.changes();
+    loop {
+        let (newest, mut left) = (changes.borrow_and_update().clone(), Vec::new());
+        for volume in newest.catalogue.volumes.values().filter(|volume| volume.chain.head() == Some(shared.me)) {
+            let is_left = |log| Some(log) != log_snapshots::referring_log(&newest.catalogue, volume);
+            left.extend(log_snapshots::listed(volume).filter(|name| is_left(name.log)).map(|it| (volume.number, it)));
+        }
+        if left.is_empty() {
+            changes.changed().await.expect("this node has the sender");
+            continue;
+        }
+        sleep(ENDED_PAUSE).await;
+        for (volume, name) in left {
+            if let Err(error) = log_snapshots::delete(&shared.known, volume, name).await {
+                tracing::debug!(%error, "the snapshot `{name}` of a volume is not deleted yet");
+            }
+        }
     }
 }

@@ -544,8 +544,7 @@ impl Member {
     fn unlisted_snapshots(&self) -> Option<Snapshots> {
         let snapshots = self.node.snapshots()?;
         let newest = self.shared.known.newest();
-        let volume = newest.catalogue.volumes.values().find(|volume| volume.number == self.number)?;
-        (volume.snapshots != *snapshots).then(|| snapshots.clone())
+        (!newest.catalogue.numbered(self.number)?.lists(snapshots)).then(|| snapshots.clone())
     }
 
     /// Changes the catalogue. `change` returns the chain that the volume has after that.

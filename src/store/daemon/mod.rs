@@ -10,7 +10,7 @@
 //! | `damage` | puts damaged files aside, so that the node gets new copies |
 //! | `history` | logs the changes of a volume's chain |
 //! | `intake` | limits the data that waits for the disk |
-//! | `logs` | has machine logs repaired that nobody writes, and removes their old copies |
+//! | `logs` | has machine logs repaired that nobody writes, and removes their old copies and snapshots of volumes |
 //! | `marks` | tells the arbiter now and then what is durable |
 //! | [`number`] | finds the number of a node that is started without one |
 //! | `progress` | finds out whether the disk is an earlier image |
@@ -374,6 +374,7 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
     tasks.spawn(marks::write(shared.clone(), progress));
     tasks.spawn(logs::repair(shared.clone()));
     tasks.spawn(logs::remove_old_copies(shared.clone()));
+    tasks.spawn(logs::delete_left_snapshots(shared.clone()));
     tasks.spawn(snapshots(known.clone(), log_node));
     let scrubbed = shared.clone();
     tasks.spawn(async move { scrubbed.logs.scrub_snapshots().await });

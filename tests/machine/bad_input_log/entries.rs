@@ -1,7 +1,7 @@
 //! Random entries of a log.
 
 use lockstep_machine::log::entry::{Answer, Body, Entry};
-use lockstep_machine::machine::blocks::{Completion, Completions, MAX_REQUEST, Outcome};
+use lockstep_machine::machine::blocks::{Completion, Completions, MAX_REQUEST, Outcome, Reference};
 use lockstep_machine::machine::digest::{Digest, PageCheck};
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{ConsoleInput, Control, EndReason};
@@ -66,6 +66,15 @@ fn completions() -> impl Strategy<Value = Completions> {
         Just(Outcome::Failed),
         vec(any::<u8>(), 1..600).prop_map(Outcome::Read),
         (1..=MAX_REQUEST as u32, any::<u64>()).prop_map(|(bytes, check)| Outcome::ReadElsewhere { bytes, check }),
+        (1..=MAX_REQUEST as u32, any::<u64>(), any::<u64>(), (number(), number()), number()).prop_map(
+            |(bytes, check, volume, snapshot, at)| Outcome::ReadByReference(Reference {
+                volume,
+                snapshot,
+                at,
+                bytes,
+                check
+            })
+        ),
     ];
     vec((number(), outcome).prop_map(|(id, outcome)| Completion { id: id >> 3, outcome }), 1..5)
 }

@@ -722,18 +722,15 @@ impl Pages {
         }
     }
 
-    /// Frees pages that can be read from the disk again. Returns false if they are borrowed.
-    pub fn evict(&self) -> bool {
+    /// Frees those of these pages that can be read from the disk again. Returns false if they are borrowed.
+    pub fn evict(&self, pages: Range<u64>) -> bool {
         let Source::Stored(stored, _) = &self.source else { return true };
         let borrowed = (self.cached.try_borrow_mut(), stored.dirty.try_borrow(), stored.mapped.try_borrow());
         let (Ok(mut cached), Ok(dirty), Ok(mapped)) = borrowed else { return false };
-        cached.retain(|index, frame| {
-            let stays = frame.users() > 1 || dirty.contains(index) || mapped.contains_key(index);
-            if !stays {
-                self.uncache(*frame);
-            }
-            stays
-        });
+        let may_go = |index: &u64, frame: &mut Frame| {
+            frame.users() <= 1 && !dirty.contains(index) && !mapped.contains_key(index)
+        };
+        cached.extract_if(pages, may_go).for_each(|(_, frame)| self.uncache(frame));
         true
     }
 }

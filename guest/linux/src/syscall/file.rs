@@ -1,8 +1,9 @@
 //! System calls for the position, the space and the durability of open files.
 
 use linux_raw_sys::general::{
-    FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, FALLOC_FL_ZERO_RANGE, IN_MODIFY, O_RDONLY, O_WRONLY, POSIX_FADV_NOREUSE,
-    SEEK_CUR, SEEK_DATA, SEEK_END, SEEK_HOLE, SEEK_SET, SYNC_FILE_RANGE_WRITE, SYNC_FILE_RANGE_WRITE_AND_WAIT,
+    FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, FALLOC_FL_ZERO_RANGE, IN_MODIFY, O_RDONLY, O_WRONLY,
+    POSIX_FADV_DONTNEED, POSIX_FADV_NOREUSE, SEEK_CUR, SEEK_DATA, SEEK_END, SEEK_HOLE, SEEK_SET, SYNC_FILE_RANGE_WRITE,
+    SYNC_FILE_RANGE_WRITE_AND_WAIT,
 };
 
 use crate::arch::entry::Registers;
@@ -123,12 +124,19 @@ pub fn syncfs(r: &mut Registers) -> Answer {
     fs::volume::sync().map(|()| 0)
 }
 
-/// Advice does not change what a program sees, so none is followed.
+/// Of all advice, only that to free cached pages is followed.
 pub fn fadvise64(r: &mut Registers) -> Answer {
-    let [descriptor, _, bytes, advice, ..] = r.arguments();
-    match Files::get(descriptor)?.attributes().mode & TYPE {
+    let [descriptor, offset, bytes, advice, ..] = r.arguments();
+    let open = Files::get(descriptor)?;
+    match open.attributes().mode & TYPE {
         mode::FIFO => Err(ESPIPE),
         _ if bytes > MOST_BYTES || advice as u32 > POSIX_FADV_NOREUSE => Err(EINVAL),
+        mode::REGULAR if advice as u32 == POSIX_FADV_DONTNEED => {
+            let (first, end) =
+                (offset.div_ceil(PAGE), if bytes == 0 { u64::MAX } else { offset.saturating_add(bytes) / PAGE });
+            open.file.pages().inspect(|pages| _ = pages.evict(first..end.max(first)));
+            Ok(0)
+        }
         _ => Ok(0),
     }
 }

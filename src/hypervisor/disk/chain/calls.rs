@@ -9,6 +9,7 @@ use lockstep_arbiter::ensemble::Io;
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_os::task;
 use lockstep_store::nbd::remote::Unreachable;
+use tokio::runtime::Handle;
 
 use super::lock;
 
@@ -36,6 +37,11 @@ impl Calls {
     /// Starts the thread of the connections.
     pub fn start(volume: String) -> io::Result<Self> {
         Ok(Calls { volume, timeout: Mutex::default(), slow: Mutex::default(), io: Io::start()? })
+    }
+
+    /// That of the thread of the connections.
+    pub fn runtime(&self) -> Handle {
+        self.io.handle().clone()
     }
 
     /// See [`Medium::set_timeout`](crate::disk::medium::Medium::set_timeout).

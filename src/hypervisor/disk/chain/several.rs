@@ -3,8 +3,9 @@
 use std::io;
 use std::sync::{Arc, Mutex};
 
-use lockstep_store::catalogue::Writer;
+use lockstep_store::catalogue::{Known, Writer};
 use lockstep_store::machine_log::client::Progress;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::layers::Layers;
@@ -74,6 +75,10 @@ impl Fencing for Several {
         self.all().map(|volume| volume.number).collect()
     }
 
+    fn store(&self) -> Option<(Known, Handle)> {
+        Some((self.first.known.clone(), self.first.calls.runtime()))
+    }
+
     fn follow_log(&self, log: u64, progress: &watch::Receiver<Progress>) {
         self.all().for_each(|volume| volume.follow_log(log, progress));
     }
@@ -104,6 +109,10 @@ impl Fencing for WithLayers {
 
     fn volumes(&self) -> Vec<u64> {
         self.named.volumes()
+    }
+
+    fn store(&self) -> Option<(Known, Handle)> {
+        self.named.store()
     }
 
     fn follow_log(&self, log: u64, progress: &watch::Receiver<Progress>) {

@@ -77,11 +77,20 @@ impl Queue {
         self.confirm_reads()
     }
 
+    /// The entries that the backup has executed. Without a backup: all.
+    pub(in crate::disk) fn executed_below(&self) -> u64 {
+        if self.gate.protection() == Protection::Unprotected { u64::MAX } else { self.executed }
+    }
+
+    /// The position of a read whose completion was just taken. No change has overwritten its data yet.
+    pub(in crate::disk) fn position_of_taken(&self, id: u64) -> Option<u64> {
+        self.items.get(self.taken.get(&id)?)?.operation.extent().map(|(at, _)| at)
+    }
+
     /// Changes may overwrite what was read, if nobody has to read it again. Call it when the gate has changed. Returns
     /// whether other requests may begin now.
     pub(crate) fn confirm_reads(&mut self) -> bool {
-        let executed = if self.gate.protection() == Protection::Unprotected { u64::MAX } else { self.executed };
-        let confirmed = executed.min(self.gate.durable());
+        let confirmed = self.executed_below().min(self.gate.durable());
         let before = self.ready.len();
         while let Some((entry, number)) = self.unconfirmed_reads.first().copied()
             && entry < confirmed

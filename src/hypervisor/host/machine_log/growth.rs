@@ -9,7 +9,7 @@ use lockstep_store::space::FileSystem;
 use tokio::time::Instant;
 
 /// A snapshot is due after as many bytes of log as the guest has memory, and at least so many.
-const DUE_BYTES: u64 = 64 << 20;
+pub(super) const DUE_BYTES: u64 = 64 << 20;
 /// The nodes are asked for their room at most this often, and only after the log has grown.
 const ASKING_PAUSE: Duration = Duration::from_secs(1);
 /// Without any headroom, they are asked this often even if the guest is idle.

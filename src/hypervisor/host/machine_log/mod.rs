@@ -14,6 +14,7 @@ mod recent;
 pub mod replayer;
 pub(super) mod snapshots;
 pub mod stream;
+mod volume_snapshots;
 
 use std::path::Path;
 use std::sync::Arc;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use lockstep_machine::machine::snapshot::RootImageId;
+use lockstep_store::catalogue::Known;
 use lockstep_store::machine_log::client::LogAccess;
 use lockstep_store::machine_log::keeper::{Due, Replayer};
 use lockstep_store::machine_log::snapshots::{SnapshotError, SnapshotRecord};
@@ -16,15 +17,21 @@ use tokio::runtime::Handle;
 use super::stream;
 use crate::execution::captures::When;
 use crate::execution::file_log::Watch;
+use crate::execution::references::ReferenceReader;
 use crate::host::snapshot_maker::{self, Snapshot};
 
-/// Replays on this host. It first awaits a function that opens the machine's root image.
-pub struct WithImages(pub Box<dyn Fn(RootImageId) -> OpeningImage + Send + Sync>);
+/// Replays on this host.
+pub struct NodeReplayer {
+    /// Opens a machine's root image.
+    pub open_image: Box<dyn Fn(RootImageId) -> OpeningImage + Send + Sync>,
+    /// The catalogue of the volumes to which logs refer.
+    pub known: Known,
+}
 
-/// The result of that function.
+/// The result of [`NodeReplayer::open_image`].
 pub type OpeningImage = Pin<Box<dyn Future<Output = anyhow::Result<()>> + Send>>;
 
-impl Replayer for WithImages {
+impl Replayer for NodeReplayer {
     async fn replay(
         &self,
         access: &LogAccess,
@@ -42,7 +49,7 @@ impl Replayer for WithImages {
         disk.ensure_room(newest.bytes, disk.last_reserve())?;
         let reader = stream::open(access, &newest, start.path(), Some(limit)).await?;
         if let Some(id) = reader.boot().root {
-            self.0(id).await?;
+            (self.open_image)(id).await?;
         }
         let (watch, access, runtime) = (Arc::new(Watch::default()), access.clone(), Handle::current());
         let (is_full, has_stored) = (is_full.clone(), Arc::new(AtomicBool::new(false)));
@@ -62,7 +69,12 @@ impl Replayer for WithImages {
             Ok(stored?)
         };
         let stops = StopsReplay(watch.clone());
-        let replay = move || snapshot_maker::make(reader, when, &watch, |_| (), each);
+        let references = ReferenceReader::new(self.known.clone(), Handle::current());
+        let replay = move || {
+            // The logs of other machines wait for this replay.
+            let give_up = |_| _ = watch.abandon.fetch_or(references.is_overdue(), SeqCst);
+            snapshot_maker::make(reader, when, Some(references.clone()), &watch, give_up, each)
+        };
         let replayed = tokio::task::spawn_blocking(replay).await.context("the replay of the log panicked")?;
         drop(stops);
         Ok((replayed?.to, has_stored.load(SeqCst)))

@@ -1,8 +1,8 @@
 //! Makes the snapshots of a machine that runs on this host, and stores them with its log.
 //!
 //! A snapshot is due when the guest has computed for some time, because a restore takes about as long to replay that.
-//! So an idle guest gets almost none. One is also due when the log has [grown](super::growth) much, or the guest has detached
-//! an image. Most snapshots are increments, with only the pages that have changed.
+//! So an idle guest gets almost none. One is also due when the log has [grown](super::growth) much, or the log before it
+//! needs something that should go: a detached image, or a snapshot of a volume. Most snapshots are increments, with only the pages that have changed.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -27,7 +27,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::growth::{Growth, SHORTAGE_PAUSE, STEP_BYTES};
 use super::pace::Pace;
+use super::volume_snapshots::VolumeSnapshots;
+use crate::disk::port::DiskPort;
 use crate::disk::queue::ReadBudget;
+use crate::disk::references::References;
 use crate::host::outgoing::{Outgoing, Place};
 use crate::migration::VmHandle;
 use crate::migration::heap::release_free_memory;
@@ -72,12 +75,27 @@ impl Schedule {
 /// The thread that makes the snapshots. It ends when this is dropped.
 pub(in crate::host) struct SnapshotThread {
     _alive: watch::Sender<()>,
+    trigger: Trigger,
+    outcome: watch::Receiver<Outcome>,
+    pace: Pace,
+    /// `None`: the guest has no volume.
+    references: Option<Arc<References>>,
+}
+
+/// What wakes the thread.
+#[derive(Clone)]
+struct Trigger {
     /// The bytes that this host has logged, in steps.
     logged: watch::Sender<u64>,
     /// A snapshot is due, whatever the guest has computed.
     is_requested: Arc<AtomicBool>,
-    outcome: watch::Receiver<Outcome>,
-    pace: Pace,
+}
+
+impl Trigger {
+    fn request(&self) {
+        self.is_requested.store(true, SeqCst);
+        self.logged.send_modify(|_| ());
+    }
 }
 
 /// What the thread has found and done.
@@ -97,6 +115,7 @@ impl SnapshotThread {
     pub fn start(
         vm: VmHandle,
         outgoing: Arc<Outgoing>,
+        disk: Option<Arc<DiskPort>>,
         log: &MachineLog,
         schedule: Schedule,
         logged: u64,
@@ -104,12 +123,18 @@ impl SnapshotThread {
         let (alive, mut dropped) = watch::channel(());
         let growth = Growth::new(log.upkeep(), vm.boot.memory_bytes, logged);
         let pace = Pace::new(Instant::now().into_std(), logged);
-        let logged = watch::Sender::new(logged);
+        let trigger = Trigger { logged: watch::Sender::new(logged), is_requested: Arc::default() };
         let (told, outcome) =
             watch::channel(Outcome { has_stored: false, failures: None, limit: u64::MAX, lacks_room: false });
-        let is_requested = Arc::<AtomicBool>::default();
+        let volumes = disk.and_then(|disk| VolumeSnapshots::new(disk, log, vm.boot.memory_bytes, outgoing.next()));
+        let references = volumes.as_ref().map(VolumeSnapshots::references);
+        let own_trigger = trigger.clone();
+        let keep_volumes = async move {
+            let Some(volumes) = volumes else { return std::future::pending().await };
+            volumes.run(|| own_trigger.request()).await
+        };
         let mut maker = Maker {
-            is_requested: is_requested.clone(),
+            is_requested: trigger.is_requested.clone(),
             vm,
             outgoing,
             access: log.access().clone(),
@@ -117,7 +142,7 @@ impl SnapshotThread {
             progress: log.progress(),
             dropped: dropped.clone(),
             previous: None,
-            logged: logged.subscribe(),
+            logged: trigger.logged.subscribe(),
             growth,
             outcome: told,
         };
@@ -128,6 +153,7 @@ impl SnapshotThread {
                     biased;
                     _ = dropped.changed() => {}
                     never = maker.run(schedule) => match never {},
+                    never = keep_volumes => match never {},
                 }
             };
             match Runtime::single_threaded() {
@@ -135,20 +161,24 @@ impl SnapshotThread {
                 Err(error) => tracing::warn!(%error, "this host makes no snapshots"),
             }
         })?;
-        Ok(SnapshotThread { _alive: alive, logged, is_requested, outcome, pace })
+        Ok(SnapshotThread { _alive: alive, trigger, outcome, pace, references })
     }
 
     /// Makes a snapshot due, because the last one has an image that the guest has detached.
     pub fn request(&self) {
-        self.is_requested.store(true, SeqCst);
-        self.logged.send_modify(|_| ());
+        self.trigger.request();
+    }
+
+    /// Sets whether every host that may replay the next entries can follow references.
+    pub fn allow_references(&self, is_allowed: bool) {
+        self.references.iter().for_each(|references| references.table().is_allowed = is_allowed);
     }
 
     /// This host has logged so many bytes by now, and has begun to `read` so many since the last call. Returns whether the
     /// guest has to wait, because its log is short of room, and how many bytes it may read.
     pub fn pace(&mut self, logged: u64, read: u64) -> (bool, ReadBudget) {
-        if logged - *self.logged.borrow() >= STEP_BYTES {
-            self.logged.send_replace(logged);
+        if logged - *self.trigger.logged.borrow() >= STEP_BYTES {
+            self.trigger.logged.send_replace(logged);
         }
         self.pace.update(Instant::now().into_std(), logged, read, self.outcome.borrow().limit);
         (self.pace.is_stalled(), self.pace.read_budget())
@@ -169,6 +199,13 @@ impl SnapshotThread {
         let outcome = self.outcome.borrow();
         let lasting = outcome.failures.as_ref().filter(|(count, _)| *count >= LASTING_FAILURES);
         SnapshotStatus { failure: lasting.map(|(_, text)| text.clone()), lacks_room: outcome.lacks_room }
+    }
+}
+
+impl Drop for SnapshotThread {
+    fn drop(&mut self) {
+        // The thread keeps the table until it notices.
+        self.allow_references(false);
     }
 }
 

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use lockstep_machine::machine::interface::Control;
 use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_replication::common::Replica;
 use lockstep_replication::coordinator::{Config, Effect, Event, Observation, Sample, Snapshots, Wait};
 use lockstep_replication::output_gate::Gated;
+use lockstep_replication::phase::Phase;
 
 use super::Driver;
 use crate::disk::queue::ReadBudget;
@@ -36,11 +38,26 @@ impl Driver<'_> {
     pub(super) fn coordinate(&mut self) -> Result<(), HostError> {
         let allows_early_writes = self.role.coordinator.allows_early_writes(&self.protocol);
         self.host.backends.disk.iter().for_each(|disk| disk.allow_early_writes(allows_early_writes));
+        self.role.snapshots.iter().for_each(|thread| thread.allow_references(self.allows_references()));
         loop {
             let seen = self.observe();
             let Some(effect) = self.role.coordinator.poll(boot_clock_ns(), &self.protocol, seen) else { return Ok(()) };
             self.apply(effect)?;
         }
+    }
+
+    /// Whether the log may have reads by reference. A new backup is asked before its state is captured.
+    fn allows_references(&self) -> bool {
+        let suits_backup = match &self.host.connection {
+            Some(connection) => connection.peer_terms.as_ref().is_some_and(|terms| terms.takes_references),
+            // Until then, the backup that was lost may win, and replay the machine log.
+            None => self.protocol.phase() == Phase::Unprotected,
+        };
+        self.host.terms.takes_references
+            && suits_backup
+            && self.host.control.snapshot_after().is_some()
+            && !self.host.takes_checkpoints()
+            && !self.host.control.settings().has_older_restorer
     }
 
     fn observe(&self) -> Observation {
@@ -104,8 +121,8 @@ impl Driver<'_> {
         let (vm, log) = (self.host.vm()?, self.host.machine_log.as_mut()?);
         let after = self.host.control.snapshot_after().unwrap_or(Duration::MAX);
         let schedule = if is_urgent { Schedule::urgent(after) } else { Schedule::new(after, log.take_recovery_time()) };
-        let outgoing = self.role.recording.outgoing.clone();
-        SnapshotThread::start(vm, outgoing, log.written()?, schedule, self.host.rate.total()).ok()
+        let (outgoing, disk) = (self.role.recording.outgoing.clone(), self.host.backends.disk.clone());
+        SnapshotThread::start(vm, outgoing, disk, log.written()?, schedule, self.host.rate.total()).ok()
     }
 
     /// Slows the guest if its log is short of room on the storage nodes.

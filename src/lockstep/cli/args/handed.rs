@@ -14,11 +14,14 @@ pub(in crate::cli) struct HandedArgs {
     /// The VM's possible hosts may have different processors.
     #[arg(long, hide = true)]
     mixed_hosts: bool,
+    /// Some of them run the previous release.
+    #[arg(long, hide = true)]
+    older_hosts: bool,
 }
 
 impl HandedArgs {
     pub fn settings(&self, pair: PairSettings) -> ReplicaSettings {
-        ReplicaSettings { pair, has_mixed_hosts: self.mixed_hosts }
+        ReplicaSettings { pair, has_mixed_hosts: self.mixed_hosts, has_older_restorer: self.older_hosts }
     }
 
     /// The launch of the agent, or else that of the options.

@@ -20,6 +20,10 @@ fn completion_json(completion: &Completion) -> Value {
         Outcome::ReadElsewhere { bytes, check } => {
             json!({ "id": id, "outcome": "read_elsewhere", "length": bytes, "check": hex(*check) })
         }
+        Outcome::ReadByReference(reference) => json!({
+            "id": id, "outcome": "read_by_reference", "length": reference.bytes, "check": hex(reference.check),
+            "volume": hex(reference.volume), "snapshot": reference.snapshot, "at": reference.at,
+        }),
     }
 }
 

@@ -4,13 +4,15 @@
 //! include the data that was read.
 
 use super::{Bytes, CodecError, Field, Short};
-use crate::machine::blocks::{Completion, Completions, MAX_COUNT, MAX_REQUEST, Outcome};
+use crate::machine::blocks::{Completion, Completions, MAX_COUNT, MAX_REQUEST, Outcome, Reference};
 
 /// The result of a request: the low bits of the first number of its completion.
 const DONE: u64 = 0;
 const READ: u64 = 1;
 const READ_ELSEWHERE: u64 = 2;
 const FAILED: u64 = 3;
+/// In place of the length of a read elsewhere: a reference follows.
+const BY_REFERENCE: u64 = 0;
 
 pub(super) fn check_count(count: u64) -> Result<(), CodecError> {
     if (1..=MAX_COUNT as u64).contains(&count) { Ok(()) } else { Err(CodecError::RequestCount(count)) }
@@ -29,7 +31,9 @@ pub(super) fn encode(completions: &Completions, mut short: Short, out: &mut Vec<
         if let Outcome::Read(bytes) = &completion.outcome {
             check_read(bytes.len() as u64, used)?;
             used += bytes.len();
-        } else if let Outcome::ReadElsewhere { bytes, .. } = &completion.outcome {
+        } else if let Outcome::ReadElsewhere { bytes, .. } | Outcome::ReadByReference(Reference { bytes, .. }) =
+            &completion.outcome
+        {
             check_read((*bytes).into(), 0)?;
         }
         if completion.id >> 61 != 0 {
@@ -53,6 +57,16 @@ pub(super) fn encode(completions: &Completions, mut short: Short, out: &mut Vec<
                 short.varint(id | READ_ELSEWHERE);
                 short.varint((*bytes).into());
                 short.put(*check, 8);
+            }
+            Outcome::ReadByReference(Reference { volume, snapshot: (epoch, number), at, bytes, check }) => {
+                short.varint(id | READ_ELSEWHERE);
+                short.varint(BY_REFERENCE);
+                out.extend_from_slice(short.bytes());
+                short = Short::new();
+                short.varint((*bytes).into());
+                short.put(*check, 8);
+                short.put(*volume, 8);
+                [epoch, number, at].into_iter().for_each(|value| short.varint(*value));
             }
         }
         out.extend_from_slice(short.bytes());
@@ -106,15 +120,25 @@ pub(super) fn decode(bytes: &mut Bytes<'_>) -> Result<Completions, CodecError> {
                 used += length as usize;
                 Outcome::Read(bytes.slice(length as usize)?.to_vec())
             }
-            READ_ELSEWHERE => {
-                let length = bytes.varint()?.ok_or(CodecError::NotCanonical(Field::ReadLength))?;
-                check_read(length, 0)?;
-                Outcome::ReadElsewhere { bytes: length as u32, check: bytes.take(8)? }
-            }
+            READ_ELSEWHERE => match bytes.varint()?.ok_or(CodecError::NotCanonical(Field::ReadLength))? {
+                BY_REFERENCE => Outcome::ReadByReference(decode_reference(bytes)?),
+                length => {
+                    check_read(length, 0)?;
+                    Outcome::ReadElsewhere { bytes: length as u32, check: bytes.take(8)? }
+                }
+            },
             FAILED => Outcome::Failed,
             _ => Outcome::Done,
         };
         completions.push(Completion { id: word >> 2, outcome });
     }
     Ok(completions)
+}
+
+fn decode_reference(bytes: &mut Bytes<'_>) -> Result<Reference, CodecError> {
+    let length = bytes.varint()?.ok_or(CodecError::NotCanonical(Field::ReadLength))?;
+    check_read(length, 0)?;
+    let (check, volume) = (bytes.take(8)?, bytes.take(8)?);
+    let mut number = || bytes.varint()?.ok_or(CodecError::NotCanonical(Field::Request));
+    Ok(Reference { volume, snapshot: (number()?, number()?), at: number()?, bytes: length as u32, check })
 }

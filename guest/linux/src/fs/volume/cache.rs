@@ -53,7 +53,7 @@ pub fn reclaim() -> bool {
     for nodes in volumes.iter().map(|volume| volume.nodes.try_borrow()) {
         is_complete &= nodes.is_ok();
         for pages in nodes.iter().flat_map(|nodes| nodes.after(0)).filter_map(Cached::pages) {
-            is_complete &= pages.evict();
+            is_complete &= pages.evict(0..u64::MAX);
         }
     }
     let (free, total) = frames::usage();

@@ -8,7 +8,7 @@ use core::ops::Range;
 use super::{System, Volume, errno};
 use crate::errno::{Answer, EINVAL, Errno};
 use crate::fs::{Attributes, New, Node, TYPE, disk, mode};
-use crate::memory::frames::PAGE;
+use crate::memory::frames::{self, PAGE};
 use crate::memory::pages::{Pages, Source, Store, Stored, Waiting};
 use crate::{clock, sched};
 
@@ -19,6 +19,9 @@ const MOST_READ: u64 = 64;
 /// A read holds the volume's lock. After one that has kept others waiting for the first time, ns, the file is not read
 /// for as long again, up to the second. Otherwise each of their steps would wait for a read that the host slows.
 const REST_NS: (u64, u64) = (250_000_000, 2_000_000_000);
+/// A scan of a file that is larger than the memory keeps its first pages, which take this fraction of the memory, and so
+/// many of its last ones. More would push everything else out of the cache, and fill the machine's snapshots.
+const SCAN_KEEPS: (u64, u64) = (8, 1024);
 
 /// A file of a volume.
 pub(super) struct VolumeNode {
@@ -37,6 +40,8 @@ pub(super) struct VolumeNode {
     pub error: Cell<Option<Errno>>,
     /// See [`REST_NS`].
     rests_until_ns: Cell<u64>,
+    /// The last scan: the first and the end of the pages that were loaded in order.
+    scan: Cell<(u64, u64)>,
 }
 
 impl VolumeNode {
@@ -52,6 +57,7 @@ impl VolumeNode {
                 was_emptied: Cell::new(false),
                 is_orphan: Cell::new(false),
                 rests_until_ns: Cell::new(0),
+                scan: Cell::new((0, 0)),
                 pages: regular.then(|| Rc::new(Pages::new(Source::Stored(stored, attributes.size)))),
                 error: Cell::new(None),
             }
@@ -77,6 +83,19 @@ impl VolumeNode {
         self.must_be_written()
             || self.pages.as_ref().is_some_and(|pages| pages.may_have_mapped_writes())
             || self.error.get().is_some()
+    }
+
+    /// These pages were loaded for a reader that needs none before `wanted`. Frees those that [a scan](SCAN_KEEPS) has
+    /// left behind.
+    fn drop_behind(&self, pages: &Pages, loaded: Range<u64>, wanted: u64) {
+        let ((first, end), (_, memory)) = (self.scan.get(), frames::usage());
+        let first = if end == loaded.start { first } else { loaded.start };
+        self.scan.set((first, loaded.end));
+        let behind = first + memory / SCAN_KEEPS.0..wanted.saturating_sub(SCAN_KEEPS.1);
+        if self.attributes.get().size > memory * PAGE && !behind.is_empty() {
+            // What is mapped or dirty stays, and must not be visited again with each read.
+            pages.evict(behind.start.max(behind.end.saturating_sub(SCAN_KEEPS.1))..behind.end);
+        }
     }
 
     /// Updates the attributes after an operation has changed them on the disk.
@@ -114,6 +133,7 @@ impl Store for VolumeNode {
             let mut bytes = vec![0; ((end - absent.start) * PAGE) as usize];
             system.read(self.number, absent.start * PAGE, &mut bytes).map_err(errno)?;
             pages.fill(absent.start, &bytes)?;
+            self.drop_behind(pages, absent.start..end, wanted.start);
         }
         let took_ns = clock::coarse_ns() - began_ns;
         if took_ns >= REST_NS.0 && system.is_awaited() {

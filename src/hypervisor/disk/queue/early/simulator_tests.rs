@@ -120,7 +120,9 @@ impl Guest {
                     }
                 }
                 Outcome::Done => _ = self.done.entry(sector).and_modify(|done| *done = id.max(*done)).or_insert(id),
-                Outcome::Failed | Outcome::ReadElsewhere { .. } => _ = self.failed.insert(id),
+                Outcome::Failed | Outcome::ReadElsewhere { .. } | Outcome::ReadByReference(_) => {
+                    _ = self.failed.insert(id)
+                }
             }
         }
         if completion.early_id().is_some() {

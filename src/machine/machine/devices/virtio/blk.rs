@@ -413,7 +413,8 @@ impl Blk {
                 (OK, 0)
             }
             // An I/O error, or an outcome that does not fit this request.
-            (_, Outcome::Failed | Outcome::Done | Outcome::Read(_) | Outcome::ReadElsewhere { .. }) => (IO_ERROR, 0),
+            (_, Outcome::Failed | Outcome::Done | Outcome::Read(_))
+            | (_, Outcome::ReadElsewhere { .. } | Outcome::ReadByReference(_)) => (IO_ERROR, 0),
         };
         match status {
             OK => self.counters.done += 1,
