@@ -28,7 +28,7 @@ use crate::clock::{boot_clock_ns, random};
 use crate::extents;
 use crate::link::{NodeConnection, Outgoing};
 use crate::volume::{Extent, Volume};
-use crate::wire::{Answer, Answered, Caller, MAX_DATA, RawExtension};
+use crate::wire::{Answer, AnswerHead, Answered, Caller, MAX_DATA};
 use retries::Retries;
 
 /// How long a promise of room holds. The chain may get other members meanwhile.
@@ -570,7 +570,9 @@ impl Task {
                 Caller::Client { volume }
             };
             let promised_until_ns = self.promised_until_ns.clone();
-            let received = move |answer, promise: RawExtension| {
+            let received = move |head: AnswerHead, rest| {
+                // The request is repeated like one that was lost.
+                let Some((answer, promise)) = head.complete(rest) else { return };
                 let until_ns = if promise.decode() == Some(true) { boot_clock_ns() + PROMISE_NS } else { 0 };
                 promised_until_ns.store(until_ns, SeqCst);
                 lock(&detours).on_answer(node);

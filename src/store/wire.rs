@@ -145,6 +145,32 @@ pub enum Answered {
     Data(Bytes),
 }
 
+/// The beginning of an [`Answer`]. A client reads the data behind it as a part of the extension, which needs no copy.
+#[derive(Deserialize)]
+pub(crate) struct AnswerHead {
+    id: u64,
+    result: AnsweredHead,
+}
+
+/// That of [`Answered`].
+#[derive(Deserialize)]
+enum AnsweredHead {
+    Reply(Reply),
+    /// The length of the data.
+    Data(usize),
+}
+
+impl AnswerHead {
+    /// The whole answer, and its extension. `None`: the frame is shorter than its data.
+    pub(crate) fn complete(self, RawExtension(mut rest): RawExtension) -> Option<(Answer, RawExtension)> {
+        let result = match self.result {
+            AnsweredHead::Reply(reply) => Answered::Reply(reply),
+            AnsweredHead::Data(length) => Answered::Data((length <= rest.len()).then(|| rest.split_to(length))?),
+        };
+        Some((Answer { id: self.id, result }, RawExtension(rest)))
+    }
+}
+
 /// The state of a node, for people.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeState {
@@ -266,17 +292,23 @@ pub(crate) async fn read_with_raw_extension<T: DeserializeOwned>(
     if length as usize > MAX_PAYLOAD {
         return Err(FrameError::TooLong(length));
     }
-    let mut payload = vec![0; length as usize];
+    let mut payload = Vec::with_capacity(length as usize);
     let rest = async {
         let checksum = reader.read_u64().await?;
-        reader.read_exact(&mut payload).await?;
+        // Unlike `read_exact`, this needs no zeros first.
+        let mut unread = reader.take(length.into());
+        while unread.limit() > 0 {
+            if unread.read_buf(&mut payload).await? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
         Ok::<_, io::Error>(checksum)
     };
     if timeout(TAKING_TIME, rest).await.map_err(io::Error::from)?? != xxh3_64(&payload) {
         return Err(FrameError::Damaged);
     }
     let (value, used) = decode(&payload)?;
-    Ok((value, RawExtension(Bytes::copy_from_slice(&payload[used..])), length))
+    Ok((value, RawExtension(Bytes::from(payload).slice(used..)), length))
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), bincode::error::DecodeError> {
@@ -304,6 +336,19 @@ mod tests {
             assert!(matches!(error, FrameError::TooLong(_) | FrameError::Damaged), "{error}");
         }
         assert!(matches!(read::<Caller>(&mut &bytes[..]).await, Err(FrameError::Meaning(_))));
+    }
+
+    #[tokio::test]
+    async fn the_head_of_an_answer_and_the_rest_of_its_frame_are_that_answer() {
+        for result in [Answered::Reply(Reply::Done), Answered::Data(Bytes::new()), Answered::Data(vec![3; 300].into())]
+        {
+            let (answer, mut frame) = (Answer { id: 7, result }, Vec::new());
+            put(&mut frame, &(&answer, true));
+            let (head, rest, _) = read_with_raw_extension::<AnswerHead>(&mut &frame[..]).await.unwrap();
+            let (whole, extension) = head.complete(rest).unwrap();
+            assert_eq!((whole, extension.decode()), (answer, Some(true)));
+        }
+        assert!(AnswerHead { id: 7, result: AnsweredHead::Data(1) }.complete(RawExtension(Bytes::new())).is_none());
     }
 
     #[tokio::test]

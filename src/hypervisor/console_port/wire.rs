@@ -441,9 +441,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// The next frame of any kind, with all its bytes; `None` if the stream ends between two frames. Cancellation safe.
     pub async fn frame(&mut self) -> Result<Option<(Frame<'_>, &[u8])>, WireError> {
         let Some(raw) = self.raw_up_to(usize::MAX).await? else { return Ok(None) };
-        let whole = &self.buffer[..raw.payload.end];
-        let frame = frame::parse(whole)?.map(|(frame, _)| (frame, whole));
-        frame.ok_or(WireError::Cut).map(Some)
+        let (whole, (number, count)) = (&self.buffer[..raw.payload.end], self.last);
+        Ok(Some((Frame { kind: raw.kind, number, count, payload: &whole[raw.payload] }, whole)))
     }
 
     /// Reads and discards everything until the stream ends.

@@ -20,7 +20,7 @@ pub fn encode(packets: &Packets) -> Vec<u8> {
 
 /// Decodes packets. Stops at the first malformed one: the network may lose packets anywhere.
 pub fn decode(mut bytes: &[u8]) -> Packets {
-    let mut packets = Packets::new();
+    let mut packets = Packets::with_capacity(1, bytes.len().min(Packets::MAX_BYTES));
     while let Some((length, rest)) = bytes.split_first_chunk() {
         let Some((packet, rest)) = rest.split_at_checked(u32::from_le_bytes(*length) as usize) else { break };
         if !packets.push(packet) {

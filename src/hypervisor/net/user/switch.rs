@@ -271,14 +271,16 @@ impl Switch {
         if self.is_unused(&inner) {
             return (Packets::new(), packets);
         }
-        let (mut taken, mut others, mut batches) = (Packets::new(), Packets::new(), BTreeMap::<_, Packets>::new());
-        for packet in packets.iter() {
-            let Some(to) = self.route(&mut inner, packet) else {
+        let (mut others, mut batches) = (Packets::new(), BTreeMap::new());
+        let routes = Vec::from_iter(packets.iter().map(|packet| self.route(&mut inner, packet)));
+        let routed = || packets.iter().zip(&routes);
+        for (packet, to) in routed() {
+            let Some(to) = *to else {
                 others.push(packet);
                 continue;
             };
-            taken.push(packet);
-            batches.entry(to).or_default().push_with(|bytes| {
+            let all = || Packets::with_capacity(packets.len(), packets.bytes().len());
+            batches.entry(to).or_insert_with(all).push_with(|bytes| {
                 let start = bytes.len() + HEADER;
                 bytes.extend_from_slice(packet);
                 // On a real network, the guest has addressed its router.
@@ -293,6 +295,11 @@ impl Switch {
                 jack.has_packets.notify_one();
             }
         }
+        if others.is_empty() {
+            return (packets, others);
+        }
+        let mut taken = Packets::new();
+        routed().filter(|(_, to)| to.is_some()).for_each(|(packet, _)| _ = taken.push(packet));
         (taken, others)
     }
 
