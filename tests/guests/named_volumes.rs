@@ -119,6 +119,17 @@ fn a_new_disk_gets_the_owner_of_its_directory_and_a_used_one_keeps_its_own() {
 }
 
 #[test]
+fn a_scan_of_a_file_that_exceeds_the_memory_leaves_the_other_files_cached() {
+    let directory = files();
+    let scan = "cd /a; $b dd if=/dev/zero of=small bs=1M count=20 2>/dev/null; $b truncate -s 400M large; echo end >>large
+                $b sync; $b dd if=large bs=1M 2>/dev/null | $b tail -c 4; $b awk '/^Cached/ { print $2 }' /proc/meminfo";
+    let said = succeeds(script(directory.path(), "run -v data:/a", scan));
+    let cached_mib = said.strip_prefix("end\n").unwrap().trim().parse::<u64>().unwrap() >> 10;
+    // The small file, an eighth of the memory, and the scan's last pages.
+    assert!((55..70).contains(&cached_mib), "{cached_mib} MiB are cached");
+}
+
+#[test]
 fn a_volume_grows_while_its_program_runs() {
     let directory = files();
     let at = directory.path();
