@@ -374,9 +374,11 @@ fn disk_entries_that_are_none_are_refused_by_name_and_before_they_are_waited_for
     assert_eq!(refused(&[], &with(asked, &[0x03, 0, 0, 0, 0, 0, 0, 0, 0, 1])), Overflow(Field::Request));
     let (read, elsewhere) = (1 << 1 | 1, 2 << 1 | 1);
     let long = |length: u64| ((length << 3 | 4) as u32).to_le_bytes()[..3].to_vec();
-    for way in [read, elsewhere] {
-        let of = |length: &[u8]| with(disk, &[&[0x03, way], length].concat());
-        assert_eq!(refused(&[], &of(&[0x01])), ReadLength(0));
+    // A read elsewhere has no length of 0: that begins a reference.
+    for (way, of_zero) in [(&[read][..], ReadLength(0)), (&[elsewhere], CutShort), (&[elsewhere, 0x01], ReadLength(0))]
+    {
+        let of = |length: &[u8]| with(disk, &[&[0x03], way, length].concat());
+        assert_eq!(refused(&[], &of(&[0x01])), of_zero);
         assert_eq!(refused(&[], &of(&long(MAX_REQUEST as u64 + 1))), ReadLength(MAX_REQUEST as u64 + 1));
         assert_eq!(refused(&[], &of(&long(MAX_REQUEST as u64))), CutShort);
         assert_eq!(refused(&[], &of(&long(1000))), NotCanonical(Field::ReadLength), "two bytes would do");
