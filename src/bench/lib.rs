@@ -172,7 +172,7 @@ pub const MEASUREMENTS: &[Measurement] = &[
     },
     Measurement {
         name: cluster::applications::NAME,
-        about: "six large applications in that cluster, in a guest, and natively (only if named; needs root, wrk, \
+        about: "seven large applications in that cluster, in a guest, and natively (only if named; needs root, wrk, \
                 sysbench, and the files of `scripts/campaign services`)",
         by_name_only: true,
         run: cluster::applications::run,
