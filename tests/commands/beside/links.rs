@@ -106,6 +106,8 @@ fn a_link_returns_by_itself_and_leaves_nothing_behind() {
     status("a: the link to Docker's network proxy is down: no Docker Engine runs");
     shop.run("engine start");
     works();
+    // Otherwise `prune` removes that network too, if it is faster than the agent starts the stand-in again.
+    shop.run("docker network connect other web");
     shop.run("docker rm --force shop-vault-1; docker stop shop-secret-1; docker system prune --all --force");
     works();
     shop.0.prints("a", "lockstep cluster status --check", "");
