@@ -7,6 +7,7 @@
 use std::process::Command;
 
 use lockstep_machine::log::entry::{Answer, Body};
+use lockstep_machine::log::file::LogReader;
 use lockstep_machine::machine::interface::EndReason;
 use lockstep_machine::machine::revision::Revision;
 use lockstep_machine::machine::snapshot::Boot;
@@ -64,8 +65,12 @@ fn the_log_of_a_killed_recorder_replays_to_its_end() {
     let file = directory.path().join("killed.log");
     let arguments = ["record", "--detached", "--digest-interval", "5", "--log", path(&file), "--guest", "mix"];
     let recorder = start(&[&arguments[..], &["--", "11", "1000000", "hz=1000"]].concat());
-    let boot_bytes = lockstep_guests::IMAGE.len() as u64;
-    eventually("the log to grow", || std::fs::metadata(&file).ok().filter(|file| file.len() > boot_bytes + (16 << 10)));
+    // On a busy host, all digests so far may be in one frame. It must not be the last one, which is cut off below.
+    let has_digest = |log: LogReader<_>| log.map_while(Result::ok).any(|entry| matches!(entry.body, Body::Digest(_)));
+    eventually("a digest", || LogReader::open(&file).is_ok_and(has_digest).then_some(()));
+    let length = || std::fs::metadata(&file).expect("the log").len();
+    let with_digest = length();
+    eventually("the log to grow", || (length() > with_digest + (16 << 10)).then_some(()));
     recorder.signal(Signal::SIGKILL);
     let output = recorder.output().unwrap();
     assert_eq!(output.status.code(), None, "killed: {}", text(&output));

@@ -17,6 +17,9 @@ const SLOWEST_COUNT: usize = 10;
 /// Above this processor time, a test of CI needs a reason to be there.
 const COSTLY: Duration = Duration::from_secs(20);
 
+/// The summary repeats so many lines from each panic on, because often only the end of a run is kept.
+const PANIC_LINES: usize = 8;
+
 /// Of a failed test's output, only the end is printed.
 const MAX_PRINTED_BYTES: u64 = 32 << 10;
 
@@ -29,6 +32,7 @@ pub struct Report {
     ended: Vec<(Duration, String)>,
     passed: usize,
     failures: Vec<String>,
+    panics: Vec<String>,
     /// The lines of the tests that are costly, although the table does not say so.
     costly: Vec<String>,
     /// The names in each suite. A program that was not built has `*`.
@@ -45,8 +49,8 @@ impl Report {
         fs::create_dir_all(&directory)?;
         let mut table = File::create(directory.join("times.tsv"))?;
         writeln!(table, "suite\ttest\tresult\tstart\tseconds\tprocessor seconds")?;
-        let (ended, failures, costly, left_out, passes) = Default::default();
-        Ok(Report { directory, table, started: Instant::now(), ended, passed: 0, failures, costly, left_out, passes })
+        let (ended, failures, panics, costly, left_out, passes) = Default::default();
+        Ok(Report { directory, table, started: Instant::now(), ended, passed: 0, failures, panics, costly, left_out, passes })
     }
 
     pub fn log_of(&self, test: &Test) -> PathBuf {
@@ -92,7 +96,10 @@ impl Report {
             return Ok(());
         };
         self.fail(format!("{suite} {name} ({failure})"));
-        tail(&running.log)?.lines().try_for_each(|line| writeln!(out, "  | {line}"))
+        let output = tail(&running.log)?;
+        let panic = output.lines().skip_while(|line| !line.contains(" panicked at ")).take(PANIC_LINES);
+        self.panics.extend(panic.take_while(|line| *line != "stack backtrace:").map(String::from));
+        output.lines().try_for_each(|line| writeln!(out, "  | {line}"))
     }
 
     /// Prints the summary. Returns whether all has passed.
@@ -128,6 +135,7 @@ impl Report {
             }
             writeln!(out, "left out, because {}: {}", reason.explain(), parts.join(", "))?;
         }
+        self.panics.iter().try_for_each(|line| writeln!(out, "  | {line}"))?;
         self.failures.iter().try_for_each(|failure| writeln!(out, "failed: {failure}"))?;
         let left_out = if count == 0 { String::new() } else { format!(", {count} left out") };
         writeln!(out, "{} passed, {} failed{left_out}", self.passed, self.failures.len())?;

@@ -190,6 +190,7 @@ fn failures_stop_nothing_and_are_named_at_the_end() {
         assert!(said.contains(part), "{part}: {said}");
     }
     assert!(said.ends_with("\n1 passed, 4 failed\n"), "{said}");
+    assert!(said.split_once("the slowest tests").is_some_and(|(_, summary)| summary.contains("  | why")), "{said}");
     project.write("tests/tiers.txt", "\none * basci");
     assert!(project.run("basic", 1).contains("tests/tiers.txt:2: there is no property `basci`"));
 }
