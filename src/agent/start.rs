@@ -74,6 +74,9 @@ impl Driver {
         if is_own_program && self.roster_host_count().is_none() && is_any_older() {
             add(&["--older-hosts"]);
         }
+        if is_own_program && features::check_all(view, &[Feature::EARLY_PACKETS]).is_ok() {
+            add(&["--early-packets"]);
+        }
         let start = match origin {
             Origin::Boot { .. } => {
                 if replica.is_alone {

@@ -15,6 +15,7 @@
 //! | [`primary`], [`backup`] | the two state machines |
 //! | [`input`] | the events that they handle |
 //! | [`coordinator`], [`cut`] | decide who waits for whom on a host: outputs, joins, snapshots, the machine log, the disk |
+//! | [`dependencies`] | decides what follows from packets that have left a neighbour before they were durable |
 //! | [`claim`] | claims a generation at the arbiter, with retries |
 //! | [`output_gate`] | decides which outputs may leave this host |
 //! | [`lease`] | limits how long released outputs may leave |
@@ -32,6 +33,7 @@ pub mod claim;
 pub mod common;
 pub mod coordinator;
 pub mod cut;
+pub mod dependencies;
 pub mod fence;
 pub mod flow;
 mod in_flight;

@@ -51,6 +51,11 @@ impl OutputGate {
         entry < self.below() && self.is_open(now_ns)
     }
 
+    /// The same for an [early packet](crate::dependencies), which does not wait for the machine log.
+    pub fn may_leave_early(&self, entry: u64, now_ns: u64) -> bool {
+        entry < self.below.min(self.stable) && self.is_open(now_ns)
+    }
+
     /// Outputs of entries below this number are released, and wait neither for the machine log nor for the disk.
     pub fn below(&self) -> u64 {
         self.below.min(self.durable).min(self.stable)
@@ -184,7 +189,15 @@ impl<T> HeldOutputs<T> {
 
     /// Takes the next output, if it may leave at `now_ns`.
     pub fn pop(&mut self, now_ns: u64) -> Option<(u64, T)> {
-        self.queue.pop_front_if(|(entry, _)| self.gate.may_leave(*entry, now_ns))
+        self.pop_early(now_ns, |_| false)
+    }
+
+    /// The same if some outputs [may leave early](OutputGate::may_leave_early). They keep their place in the queue.
+    pub fn pop_early(&mut self, now_ns: u64, is_early: impl Fn(&T) -> bool) -> Option<(u64, T)> {
+        self.queue.pop_front_if(|(entry, output)| match is_early(output) {
+            true => self.gate.may_leave_early(*entry, now_ns),
+            false => self.gate.may_leave(*entry, now_ns),
+        })
     }
 
     /// Removes all outputs, released or not, without sending them.
@@ -256,6 +269,21 @@ mod tests {
         assert_eq!(held.pop(0), None);
         held.gate.release(5);
         assert_eq!(held.pop(0), Some((4, 'b')));
+    }
+
+    #[test]
+    fn an_early_output_waits_for_all_but_the_machine_log_and_counts_as_left_only_with_that() {
+        let mut held = HeldOutputs::default();
+        let pop = |held: &mut HeldOutputs<char>| held.pop_early(0, char::is_ascii_uppercase).map(|(_, output)| output);
+        held.gate.set_durable(1);
+        held.gate.set_stable(2);
+        [(2, 'A'), (3, 'B'), (4, 'c'), (5, 'D')].into_iter().for_each(|(entry, output)| held.push(entry, output));
+        held.gate.release(3);
+        assert_eq!(pop(&mut held), None, "the disk");
+        held.gate.set_stable(u64::MAX);
+        assert_eq!([pop(&mut held), pop(&mut held)], [Some('A'), None], "the backup");
+        held.gate.release(6);
+        assert_eq!(([pop(&mut held), pop(&mut held)], held.left_below()), ([Some('B'), None], 1));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 mod choice;
 mod known;
+mod siblings;
 mod withdrawal;
 mod writer;
 
@@ -24,7 +25,7 @@ use crate::wire::NodeState;
 /// The version of the catalogue's format. Format 1 had no logs: a program that knows only that one would lose them.
 const FORMAT: u32 = 2;
 /// How often others may be faster with a change before this is an error.
-pub(crate) const ATTEMPTS: usize = 100;
+const ATTEMPTS: usize = 100;
 /// How many deleted volumes and logs are remembered. A node that was away while more were deleted keeps its part of the
 /// others.
 const DELETED: usize = 1000;

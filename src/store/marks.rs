@@ -8,14 +8,12 @@
 //! other marks show only that *some* node is recent. This one tells a node that has gone back from one that lags.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 
-use lockstep_arbiter::SharedValue;
-use tokio::task::spawn_blocking;
-
-use crate::catalogue::{ATTEMPTS, CatalogueError, Known};
+use crate::catalogue::{CatalogueError, Known};
 use crate::chain::storage::Version;
 
+/// The name of their value.
+const NAME: &str = "marks";
 /// A mark that has risen in so many seconds is written. Its own flushes then cost far more than this write.
 const BUSY_SECONDS: usize = 5;
 /// Any other one is written after this time, ns.
@@ -66,22 +64,7 @@ impl Batching {
     }
 }
 
-/// The marks, and the number of their value.
-fn read(value: &dyn SharedValue) -> Result<(u64, Marks), CatalogueError> {
-    let Some((number, bytes)) = value.read().map_err(CatalogueError::Register)? else { return Ok(Default::default()) };
-    let marks = serde_json::from_slice(&bytes).unwrap_or_else(|error| {
-        // To wait for them would stop every volume for good.
-        tracing::warn!(%error, "the marks at the arbiter are damaged, and begin anew");
-        Marks::new()
-    });
-    Ok((number, marks))
-}
-
 impl Known {
-    fn marks(&self) -> Option<Arc<dyn SharedValue>> {
-        self.register().sibling("marks")
-    }
-
     /// Reads the mark of a volume or log. [`Version::ZERO`]: it has none.
     pub async fn mark(&self, number: u64) -> Result<Version, CatalogueError> {
         Ok(self.held_marks().await?.get(&number).copied().unwrap_or_default())
@@ -89,33 +72,24 @@ impl Known {
 
     /// Reads all marks.
     pub(crate) async fn held_marks(&self) -> Result<Marks, CatalogueError> {
-        let Some(value) = self.marks() else { return Ok(Marks::new()) };
-        Ok(spawn_blocking(move || read(&*value)).await.expect("reading does not panic")?.1)
+        self.read_sibling(NAME).await
     }
 
     /// Raises marks, and removes those of deleted volumes and logs, and of removed nodes.
     pub async fn raise_marks(&self, raised: Marks) -> Result<(), CatalogueError> {
-        let (Some(value), newest) = (self.marks(), self.newest()) else { return Ok(()) };
-        let raise = move || {
-            for _ in 0..ATTEMPTS {
-                let (number, old) = read(&*value)?;
-                let mut new = old.clone();
-                for (of, mark) in &raised {
-                    let held = new.entry(*of).or_default();
-                    *held = *mark.max(held);
-                }
-                let is_node = |of: &u64| newest.catalogue.nodes.values().any(|node| node.log_node.0 == *of);
-                new.retain(|of, mark| match mark.epoch {
-                    NODE_EPOCH => is_node(of),
-                    _ => !newest.catalogue.deleted.contains(of),
-                });
-                if new == old || value.set(number + 1, &serde_json::to_vec(&new)?).map_err(CatalogueError::Register)? {
-                    return Ok(());
-                }
+        let newest = self.newest();
+        let raise = move |marks: &mut Marks| {
+            for (of, mark) in &raised {
+                let held = marks.entry(*of).or_default();
+                *held = *mark.max(held);
             }
-            Err(CatalogueError::Busy)
+            let is_node = |of: &u64| newest.catalogue.nodes.values().any(|node| node.log_node.0 == *of);
+            marks.retain(|of, mark| match mark.epoch {
+                NODE_EPOCH => is_node(of),
+                _ => !newest.catalogue.deleted.contains(of),
+            });
         };
-        spawn_blocking(raise).await.expect("a change does not panic")
+        self.change_sibling(NAME, raise).await
     }
 }
 

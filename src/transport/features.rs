@@ -47,6 +47,7 @@ declare! {
         CLUSTER_SHUTDOWN = "cluster-shutdown", "the end of VMs before the majority powers off";
         FETCHES_ATTACHED = "attached-images", "images that are attached to a running guest";
         READS_BY_REFERENCE = "reads-by-reference", "restoring a log that has reads by reference";
+        EARLY_PACKETS = "early-packets", "restoring a VM whose packets do not wait for its log";
     }
     OF_REPLICAS {
         NEW_CHECKPOINTS = "new-checkpoints", "checkpoints on demand";

@@ -23,6 +23,7 @@ mod damaged_records;
 mod divergence;
 mod documentation;
 mod dokuwiki;
+mod early_packets;
 mod edits;
 mod features;
 mod first_up;

@@ -124,6 +124,7 @@ fn try_round(directory: &Path, name: &str, round: &Round, totals: &Mutex<Totals>
             | Body::Control(_)
             | Body::WallClock(_)
             | Body::Preemption(_)
+            | Body::Dependency(_)
             | Body::End(_) => {}
         }
     }

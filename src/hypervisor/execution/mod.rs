@@ -12,6 +12,7 @@ pub mod schedule;
 
 use std::time::Duration;
 
+use lockstep_machine::log::entry::{LogPosition, WriterId};
 use lockstep_machine::machine::blocks::{Completion, Completions, Operation, Outcome, Requests};
 use lockstep_machine::machine::interface::{ConsoleInput, EndReason, Health, Stream};
 use lockstep_machine::machine::packets::{Offloads, Packets};
@@ -73,6 +74,20 @@ pub trait Network: Send + Sync {
     fn sent(&self, entry: u64, packets: Packets);
     /// The replayed guest sent `packets`, which is `entry` in the log.
     fn replayed_sent(&self, entry: u64, packets: &Packets);
+    /// The neighbour that may get these packets before their entry is durable.
+    fn early_recipient(&self, _packets: &Packets) -> Option<WriterId> {
+        None
+    }
+    /// [`sent`](Self::sent) for packets that have such a recipient.
+    fn sent_early(&self, entry: u64, packets: Packets, _recipient: WriterId) {
+        self.sent(entry, packets);
+    }
+    /// The positions to log before the packets that were just taken.
+    fn take_dependencies(&self) -> Vec<LogPosition> {
+        Vec::new()
+    }
+    /// The replay has passed a dependency.
+    fn replayed_dependency(&self, _position: LogPosition) {}
     /// See [`Console::wait_for_disk`].
     fn wait_for_disk(&self, _disk: &dyn Disk) {}
     /// [`HostEvents::wait`] for a guest that has room for packets. It may return without an event.

@@ -43,6 +43,10 @@ pub trait Log {
     fn append_awaited(&mut self, entry: &Entry) -> Result<u64, Halt> {
         self.append(entry)
     }
+    /// Appends the entry of early packets, which wait for the backup and not for the machine log.
+    fn append_early(&mut self, entry: &Entry) -> Result<u64, Halt> {
+        self.append(entry)
+    }
     /// The last entry has a flush of early writes, for which later outputs wait.
     fn flushed(&mut self) {}
     /// Whether something waits for any next entry. Asked after [`HostEvents::interrupt`].
@@ -219,6 +223,9 @@ impl<L: Log> Recorder<L> {
         self.events.looking_for_packets();
         let Some(packets) = self.backends.network.take(room) else { return Ok(None) };
         self.events.packets_may_remain();
+        for position in self.backends.network.take_dependencies() {
+            self.log(at, Body::Dependency(position))?;
+        }
         let entry = Entry { at, body: Body::Packets(packets) };
         self.log.append(&entry)?;
         let Body::Packets(packets) = entry.body else { unreachable!("made just above") };
@@ -536,8 +543,14 @@ impl<L: Log> Outputs for Recorder<L> {
 
     fn network(&mut self, at: ExecutionPoint, packets: &mut Packets) -> Result<(), Halt> {
         let body = Body::sent(packets);
-        let entry = self.log(at, body)?;
-        self.backends.network.sent(entry, std::mem::take(packets));
+        if let Some(recipient) = self.backends.network.early_recipient(packets) {
+            self.note_io();
+            let entry = self.log.append_early(&Entry { at, body })?;
+            self.backends.network.sent_early(entry, std::mem::take(packets), recipient);
+        } else {
+            let entry = self.log(at, body)?;
+            self.backends.network.sent(entry, std::mem::take(packets));
+        }
         Ok(())
     }
 

@@ -290,11 +290,21 @@ impl<S: Source> Inputs for Replayer<S> {
     fn event(&mut self, at: ExecutionPoint, ready: Readiness) -> Result<Option<Event>, Halt> {
         // The state is captured only where the execution has been compared with the log, so below.
         let clock_ns = self.tally.clock_ns + self.ticks_ns;
-        let capture = self.capturing.is_none() && self.source.wants_state(clock_ns, ready.wall_offset_ns);
-        let (number, entry) = match self.source.next(at)? {
-            Next::Entry(number, entry) => (number, entry),
-            Next::ClearUpTo(_) if ready.idle => self.source.next_entry(at)?,
-            Next::ClearUpTo(_) => return Ok(None),
+        let (number, entry, capture) = loop {
+            let capture = self.capturing.is_none() && self.source.wants_state(clock_ns, ready.wall_offset_ns);
+            let (number, entry) = match self.source.next(at)? {
+                Next::Entry(number, entry) => (number, entry),
+                Next::ClearUpTo(_) if ready.idle => self.source.next_entry(at)?,
+                Next::ClearUpTo(_) => return Ok(None),
+            };
+            match entry.body {
+                // The guest gets no event for it.
+                Body::Dependency(position) if entry.at == at && !capture => {
+                    self.backends.network.replayed_dependency(position);
+                    self.source.take();
+                }
+                _ => break (number, entry, capture),
+            }
         };
         if entry.at > at {
             return match (ready.idle, capture) {
@@ -340,6 +350,7 @@ impl<S: Source> Inputs for Replayer<S> {
             Body::Disk(_) => return self.disk_completions(at, number),
             Body::Console(input) => Event::Console(input.clone()),
             Body::Packets(_) => return self.packets(),
+            Body::Dependency(_) => unreachable!("it was passed above"),
             // Without all parts nothing happens, but the machine has to ask again how far it may run.
             Body::Preemption(_) => return Ok(Some(Event::Preemption(self.preemption(at)?.unwrap_or_default()))),
             // These two entries are taken later, when the machine reports the digest or its end.

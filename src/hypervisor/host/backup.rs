@@ -5,6 +5,7 @@ mod recovery;
 mod restoration;
 mod verification;
 
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,7 +14,7 @@ use bytes::Bytes;
 use lockstep_machine::any::{AnyBlank, AnyMachine};
 use lockstep_machine::log::boot::decode_boot;
 use lockstep_machine::log::codec::Encoder;
-use lockstep_machine::log::entry::Entry;
+use lockstep_machine::log::entry::{Entry, WriterId};
 use lockstep_machine::log::stream::{EntryStream, StreamError};
 use lockstep_machine::machine::interface::{EndReason, Halt};
 use lockstep_machine::machine::packets::Packets;
@@ -24,6 +25,7 @@ use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_replication::backup::{Action, Backup};
 use lockstep_replication::common::Replica;
 use lockstep_replication::cut::{Takeover, output_limit};
+use lockstep_replication::dependencies::Fate;
 use lockstep_replication::input::Input;
 use lockstep_replication::message::{BackupFault, Envelope, Message, Refusal};
 use lockstep_replication::output_gate::{Gated, Protection};
@@ -113,6 +115,10 @@ pub(super) struct BackupRole {
     first_checkpoint: Incomplete,
     /// Bytes of the next recovered batch that the snapshot covers.
     skip_bytes: usize,
+    /// The recovered batch that waits for the fate of a dependency.
+    undecided: Option<recovery::Recovered>,
+    /// The fates that are known.
+    fates: BTreeMap<WriterId, Fate>,
     takeover: Takeover,
     /// The entry that the guest is running towards, and since when.
     goal: Option<(u64, Instant)>,
@@ -139,6 +145,8 @@ impl BackupRole {
             checkpoint: None,
             first_checkpoint: Incomplete::default(),
             skip_bytes: 0,
+            undecided: None,
+            fates: BTreeMap::new(),
             takeover: Takeover::default(),
             goal: None,
             may_go_live: false,
@@ -416,6 +424,7 @@ impl RoleDriver for Driver<'_> {
                 }
                 if let Some(host_log) = &mut self.host.machine_log {
                     host_log.append(machine_log::Batch { first, count, bytes: log.clone() }, false);
+                    host_log.note_dependencies(first, &self.role.entries);
                 }
                 self.replay(first, count, log, sent_at);
             }
@@ -428,6 +437,7 @@ impl RoleDriver for Driver<'_> {
                 if let Some(network) = &self.host.backends.network {
                     network.left(below);
                 }
+                self.host.machine_log.iter().for_each(|log| log.on_left(below));
             }
             Action::Ask(question) => self.host.arbiter_client.ask(question),
             Action::GoLive { generation, entries, alone } => {

@@ -123,6 +123,8 @@ pub struct ReplicaSettings {
     pub has_mixed_hosts: bool,
     /// A host of release 0.8 that has no storage node may restore it.
     pub has_older_restorer: bool,
+    /// Agents restore it when it ends as an orphan, and all of them know about early packets.
+    pub allows_early_packets: bool,
 }
 
 /// The status of this host, and the operator's requests.

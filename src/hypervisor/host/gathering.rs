@@ -22,6 +22,8 @@ pub(super) enum Gathering {
     Never,
     /// While the guest runs, if they have recently come in quick succession.
     IfFrequent,
+    /// Always, unless early packets are among them: only the nodes' flush is under way.
+    UnlessEarly,
     Always,
 }
 
@@ -32,6 +34,8 @@ pub(super) struct Gathered {
     /// The guest has begun to wait, and there was no entry since.
     is_idle: bool,
     count: u32,
+    /// Early packets are among them.
+    pub has_early: bool,
     /// When the first and the last one were logged.
     times: Option<(Instant, Instant)>,
     /// When the newest awaited entry was logged, also one that has left, unless the guest has waited since.
@@ -67,35 +71,37 @@ impl Gathered {
         self.is_idle = true;
     }
 
+    /// Whether they wait for the batch that is under way.
+    fn wait_for_batch(&self) -> bool {
+        self.gathering == Gathering::Always || self.gathering == Gathering::UnlessEarly && !self.has_early
+    }
+
     /// Whether they should leave now.
     pub fn is_urgent(&self) -> bool {
         self.count > 0
-            && match self.gathering {
-                Gathering::Never => true,
-                Gathering::IfFrequent => self.is_idle || self.frequent_for == 0 || self.count >= ENOUGH,
-                Gathering::Always => false,
-            }
+            && !self.wait_for_batch()
+            && (self.gathering == Gathering::Never || self.is_idle || self.frequent_for == 0 || self.count >= ENOUGH)
     }
 
     /// Whether they should stay at `now`, although the backup is due to get the log.
     pub fn goes_on(&self, now: Instant) -> bool {
         let Some((first, last)) = self.times.filter(|_| !self.is_urgent() && self.count < ENOUGH) else { return false };
-        now < first + LONGEST && (self.gathering == Gathering::Always || now < last + SILENCE)
+        now < first + LONGEST && (self.wait_for_batch() || now < last + SILENCE)
     }
 
     /// Whether the next output would have to wait.
     pub fn delays_outputs(&self) -> bool {
-        self.gathering == Gathering::Always || self.count > 0 && !self.is_urgent()
+        self.wait_for_batch() || self.count > 0 && !self.is_urgent()
     }
 
     /// Whether outputs come one at a time, and do not gather.
     pub fn are_lone(&self) -> bool {
-        self.gathering != Gathering::Always && self.frequent_for == 0
+        !self.wait_for_batch() && self.frequent_for == 0
     }
 
     /// They are on their way.
     pub fn leave(&mut self) {
-        self.times = None;
+        (self.times, self.has_early) = (None, false);
         match std::mem::take(&mut self.count) {
             0 => {}
             1 => self.frequent_for = self.frequent_for.saturating_sub(1),
@@ -167,6 +173,15 @@ mod tests {
         gathered.add(Some(now));
         assert!(!gathered.is_urgent() && !gathered.goes_on(now + SILENCE));
         gathered.on_idle();
+        assert!(gathered.is_urgent());
+    }
+
+    #[test]
+    fn early_packets_do_not_wait_for_a_flush_of_the_nodes() {
+        let mut gathered = Gathered { gathering: Gathering::UnlessEarly, ..Gathered::default() };
+        gathered.add(Some(Instant::now()));
+        assert!(!gathered.is_urgent());
+        gathered.has_early = true;
         assert!(gathered.is_urgent());
     }
 

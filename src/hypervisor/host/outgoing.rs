@@ -32,8 +32,10 @@ pub struct Batch {
     pub count: u32,
     /// Their bytes.
     pub bytes: Vec<u8>,
-    /// Something waits until one of them is acknowledged or durable: mostly an output.
+    /// Something waits until one of them is acknowledged and durable: mostly an output.
     pub is_awaited: bool,
+    /// Early packets wait until one of them is acknowledged.
+    pub has_early: bool,
 }
 
 /// Entries and their bytes, in the order of [`Kind::ALL`].
@@ -84,7 +86,13 @@ impl Waking {
     fn add(&mut self, body: &Body) -> bool {
         let is_light = matches!(
             body,
-            Body::Tick | Body::Clock(_) | Body::WallClock(_) | Body::Answer(_) | Body::Digest(_) | Body::Packets(_)
+            Body::Tick
+                | Body::Clock(_)
+                | Body::WallClock(_)
+                | Body::Answer(_)
+                | Body::Digest(_)
+                | Body::Packets(_)
+                | Body::Dependency(_)
         );
         *self = match *self {
             Waking::Waits if is_light => Waking::Since(Instant::now()),
@@ -128,7 +136,12 @@ impl Outgoing {
     /// Returns the entry's number. An entry that something awaits is sent at once. The others are sent with the next
     /// one of these, or at the latest when the horizon timer fires: each frame costs a wake-up and several system calls
     /// on each host.
-    fn append(&self, entry: &Entry, mut is_awaited: bool) -> Result<u64, Halt> {
+    fn append(&self, entry: &Entry, is_awaited: bool) -> Result<u64, Halt> {
+        self.append_for(entry, is_awaited, false)
+    }
+
+    /// The same. Packets that are `early` await only the backup.
+    fn append_for(&self, entry: &Entry, mut is_awaited: bool, is_early: bool) -> Result<u64, Halt> {
         let full = |state: &mut State| {
             state.waits = !state.closed && (state.stalled || state.batch.bytes.len() >= CAPACITY);
             state.waits
@@ -149,6 +162,9 @@ impl Outgoing {
         is_awaited |= std::mem::take(&mut state.wants_entry);
         state.batch.count += 1;
         state.batch.is_awaited |= is_awaited;
+        state.batch.has_early |= is_early;
+        state.gathered.has_early |= is_early;
+        let is_awaited = is_awaited || is_early;
         state.gathered.add(is_awaited.then(Instant::now));
         state.next += 1;
         let total = &mut state.totals[entry.body.kind() as usize];
@@ -215,7 +231,6 @@ impl Outgoing {
         let was_urgent = state.gathered.is_urgent();
         change(&mut state.gathered);
         let wakes = !was_urgent && state.gathered.is_urgent();
-        state.batch.is_awaited |= wakes;
         drop(state);
         if wakes {
             self.ready.notify_one();
@@ -334,6 +349,7 @@ fn is_awaited(body: &Body) -> bool {
         | Body::WallClock(_)
         | Body::Answer(_)
         | Body::Packets(_)
+        | Body::Dependency(_)
         | Body::Disk(_)
         | Body::Preemption(_)
         | Body::Digest(_) => false,
@@ -362,6 +378,10 @@ impl Log for OutgoingLog {
 
     fn append_deferred(&mut self, entry: &Entry) -> Result<u64, Halt> {
         self.0.append(entry, false)
+    }
+
+    fn append_early(&mut self, entry: &Entry) -> Result<u64, Halt> {
+        self.0.append_for(entry, false, true)
     }
 
     fn flushed(&mut self) {

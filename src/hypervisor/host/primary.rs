@@ -5,6 +5,7 @@ mod attachment;
 mod checkpoints;
 mod coordination;
 mod divergence;
+mod early_packets;
 mod gathering;
 mod horizon;
 mod relay;
@@ -68,7 +69,9 @@ pub(super) struct PrimaryRole {
     detached: Option<attachment::Detached>,
     /// The number after the last awaited entry that was sent.
     awaited_end: u64,
-    /// The same for those that are durable.
+    /// The same for those of early packets, which await only the backup.
+    early_end: u64,
+    /// The same for the awaited entries that are durable.
     durable_end: u64,
     /// Makes the snapshots for the machine log.
     snapshots: Option<SnapshotThread>,
@@ -94,6 +97,7 @@ impl PrimaryRole {
             attaching: None,
             detached: None,
             awaited_end: 0,
+            early_end: 0,
             durable_end: 0,
             snapshots: None,
             is_slowed: false,
@@ -197,21 +201,28 @@ impl<'a> Driver<'a> {
     fn on_logged(&mut self) -> Result<(), HostError> {
         let spare = std::mem::take(&mut self.role.spare);
         let Some(batch) = self.role.recording.outgoing.take(spare) else { return Ok(()) };
-        let Batch { first, count, bytes, is_awaited } = batch;
+        let Batch { first, count, bytes, is_awaited, has_early } = batch;
         if is_awaited {
             self.role.awaited_end = first + u64::from(count);
+        }
+        if has_early {
+            self.role.early_end = first + u64::from(count);
         }
         self.host.rate.add(bytes.len() as u64);
         let log = Bytes::from(bytes);
         if let Some(host_log) = &mut self.host.machine_log {
             host_log.append(machine_log::Batch { first, count, bytes: log.clone() }, is_awaited);
+            if has_early {
+                host_log.note_early_packets();
+            }
         }
+        let is_awaited = is_awaited || has_early;
         self.feed(Input::Appended { entries: count, log: log.clone(), is_awaited })?;
         self.role.horizon_timer.postpone(is_awaited && self.role.recording.outgoing.sends_outputs_alone());
         self.pace();
         // The message has been sent, so this is the only reference to the buffer, and it can be reused without copying.
         if let Some(copy) = &mut self.host.log_copy {
-            copy.append(Batch { first, count, bytes: log.into(), is_awaited });
+            copy.append(Batch { first, count, bytes: log.into(), is_awaited, has_early });
         } else if let Ok(mut buffer) = log.try_into_mut() {
             buffer.clear();
             self.role.spare = buffer.into();
@@ -500,7 +511,7 @@ impl RoleDriver for Driver<'_> {
             News::Fenced(fenced) => self.feed(Input::Fenced { newer: fenced.newer }),
             News::Failed(error) => Err(error.into()),
             // The coordinator observes the progress, and only a host that takes the machine over asks for the others.
-            News::Progress(_) | News::Snapshot(..) | News::Entries(_) => Ok(()),
+            News::Progress(_) | News::Snapshot(..) | News::Entries(_) | News::Decided(..) => Ok(()),
         }
     }
 
@@ -541,7 +552,8 @@ impl RoleDriver for Driver<'_> {
         self.end_rest_if_running();
         self.follow_detachments();
         self.host.backends.disk.iter().for_each(|disk| disk.remind());
-        self.host.machine_log.iter_mut().for_each(HostLog::send_if_due);
+        self.host.machine_log.iter_mut().for_each(HostLog::refresh);
+        self.offer_early_packets();
         self.pace();
         self.notify(Event::Refresh(self.sample()));
         // If another host has taken over the image, this host has lost, whatever the protocol knows.

@@ -170,14 +170,16 @@ impl HostState {
             if let (Some(disk), Some(_)) = (&self.backends.disk, release_on) {
                 disk.write_through();
             }
-            let disk = self.backends.disk.clone();
-            self.machine_log = release_on.map(|on| HostLog::new(self.me.vm(), on, arbiter.clone(), disk));
+            let (disk, timeout) = (self.backends.disk.clone(), Duration::from_nanos(self.settings.timeout_ns));
+            let early = self.backends.network.as_ref().map(|port| port.early.clone()).unwrap_or_default();
+            self.machine_log =
+                release_on.map(|on| HostLog::new(self.me.vm(), on, arbiter.clone(), disk, early, timeout));
         }
     }
 
-    /// A write quorum of the machine log has the entries below this number.
+    /// No restore will go back behind the entries below this number.
     pub fn stored(&self) -> u64 {
-        self.machine_log.as_ref().map_or(0, HostLog::durable)
+        self.machine_log.as_ref().map_or(0, HostLog::safe)
     }
 
     /// Stops this host if its operator wants that, and it waits for storage nodes or an arbiter that do not answer.

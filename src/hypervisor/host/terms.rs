@@ -25,6 +25,9 @@ pub(super) struct Terms {
     /// Whether its log may have reads by reference: it can read the volumes' snapshots, and records no file with `--log`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub takes_references: bool,
+    /// Whether its log may have dependencies on early packets.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub takes_dependencies: bool,
     /// Of a primary.
     #[serde(flatten)]
     pub pair: PairSettings,
@@ -34,7 +37,7 @@ impl Terms {
     /// Those of a host that has no guest yet.
     pub fn new(me: &Identity, pair: PairSettings) -> Self {
         let (cpu, kind, allows_other_cpu) = (me.cpu().into(), cpuid::kind_of_host(), me.allows_other_cpu());
-        Terms { cpu, kind, allows_other_cpu, pair, ..Terms::default() }
+        Terms { cpu, kind, allows_other_cpu, takes_dependencies: true, pair, ..Terms::default() }
     }
 
     /// How this primary works with `backup`. With [`Pairing::Equal`], unequal hosts refuse each other.

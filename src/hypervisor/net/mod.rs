@@ -10,6 +10,7 @@
 //! | [`tap`], [`socket`] | the two kinds of link |
 //! | [`received`] | packets that wait for the guest |
 //! | [`replayed`] | packets that a replayed guest has sent and that the primary may not have sent |
+//! | [`early`] | packets between VMs that do not wait for the machine log, and what they depend on |
 //! | `forwarded` | packets that the old host forwards after a switch-over |
 //! | [`announce`] | announces the guest's location by gratuitous ARP and RARP |
 //! | [`user`] | networking without privileges: published ports, outgoing connections, tunnels |
@@ -18,6 +19,7 @@
 //! | [`pcap`] | captures of the packets |
 
 pub mod announce;
+pub mod early;
 pub mod forwarded;
 pub mod lan;
 pub mod link;

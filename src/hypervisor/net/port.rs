@@ -19,6 +19,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use lockstep_machine::log::entry::{LogPosition, WriterId};
 use lockstep_machine::machine::packets::{Offloads, Packets};
 use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::os::clock::boot_clock_ns;
@@ -28,6 +29,7 @@ use tokio::sync::Notify;
 
 use super::NetError;
 use super::announce::Addresses;
+use super::early::{Early, Recipient, Stamp};
 use super::lan::{Lan, LanLink};
 use super::link::LinkError;
 use super::pcap::Capture;
@@ -37,6 +39,7 @@ use super::spec::Backend;
 use super::tap::TapError;
 use super::user::docker;
 use super::user::inlet::Inlets;
+use super::user::packet::Ip;
 use super::user::publish::Listener;
 use super::user::router::Directory;
 use super::user::service::Service;
@@ -59,11 +62,24 @@ const MAX_HELD_BYTES: usize = 16 << 20;
 /// How long the link may take for each of the last packets of a guest that has ended.
 const DRAIN_TIME: Duration = Duration::from_secs(5);
 
+/// Packets of the guest that wait at the gate.
+pub(super) struct Output {
+    pub packets: Packets,
+    /// Early packets have one.
+    pub stamp: Option<Stamp>,
+}
+
+impl From<Packets> for Output {
+    fn from(packets: Packets) -> Self {
+        Output { packets, stamp: None }
+    }
+}
+
 /// The state shared by the vCPU thread and the network.
 #[derive(Default)]
 pub(super) struct State {
     pub received: Received,
-    pub held: HeldOutputs<Packets>,
+    pub held: HeldOutputs<Output>,
     held_bytes: usize,
     held_packets: usize,
     replayed: Replayed,
@@ -91,31 +107,33 @@ impl State {
     }
 
     /// Takes the next output that may leave.
-    pub fn next_output(&mut self) -> Option<(u64, Packets)> {
-        let (entry, packets) = if self.live { self.held.pop(boot_clock_ns())? } else { return None };
-        self.held_bytes -= packets.bytes().len();
-        self.held_packets -= packets.len();
-        Some((entry, packets))
+    pub fn next_output(&mut self) -> Option<(u64, Output)> {
+        let is_early = |output: &Output| output.stamp.is_some();
+        let (entry, output) = if self.live { self.held.pop_early(boot_clock_ns(), is_early)? } else { return None };
+        self.held_bytes -= output.packets.bytes().len();
+        self.held_packets -= output.packets.len();
+        Some((entry, output))
     }
 
-    fn hold_output(&mut self, entry: u64, packets: Packets) {
-        let bytes = packets.bytes().len();
+    fn hold_output(&mut self, entry: u64, output: Output) {
+        let (bytes, packets) = (output.packets.bytes().len(), output.packets.len());
         if self.held_bytes + bytes > MAX_HELD_BYTES {
-            self.tx_dropped += packets.len() as u64;
+            self.tx_dropped += packets as u64;
             return;
         }
         self.held_bytes += bytes;
-        self.held_packets += packets.len();
-        self.held.push(entry, packets);
+        self.held_packets += packets;
+        self.held.push(entry, output);
     }
 
     /// Queues the packets of the replay before those that the live guest has sent since. Both are held in the same way.
     fn hold_replayed(&mut self) {
-        let mut since = self.held.take();
+        let since = self.held.take();
         (self.held_bytes, self.held_packets) = (0, 0);
-        while let Some((entry, packets)) = self.replayed.pop().or_else(|| since.pop_front()) {
-            self.hold_output(entry, packets);
+        while let Some((entry, packets)) = self.replayed.pop() {
+            self.hold_output(entry, packets.into());
         }
+        since.into_iter().for_each(|(entry, output)| self.hold_output(entry, output));
     }
 
     fn forget_all(&mut self) {
@@ -140,6 +158,7 @@ pub struct Port {
     /// Notified when there is more room for received packets.
     room: Notify,
     pub(super) switch: Switch,
+    pub(crate) early: Arc<Early>,
     pub(super) inlets: Inlets,
     pub(super) service: Service,
     pub(super) lan: OnceLock<Arc<Lan>>,
@@ -161,6 +180,7 @@ impl Port {
             to_remind: Notify::new(),
             room: Notify::new(),
             switch: Switch::new(*backend == Backend::User),
+            early: Arc::default(),
             inlets: Inlets::default(),
             service: Service::new(*backend == Backend::User),
             lan: OnceLock::new(),
@@ -232,6 +252,11 @@ impl Port {
     /// Tells tunnels the console port of the other host.
     pub(crate) fn set_peer(&self, console: Option<&str>) {
         self.switch.set_peer(console);
+    }
+
+    /// Tells the neighbours whether the VM takes early packets.
+    pub(crate) fn set_recipient(&self, recipient: Option<Recipient>) {
+        self.switch.set_recipient(recipient);
     }
 
     /// Sets the generation in which this host is about to [go live](Self::go_live).
@@ -357,11 +382,17 @@ impl Port {
     pub fn follow(&self) {
         let mut wire = self.wire();
         let mut state = self.state();
-        let (held, received) = (state.held.take(), std::mem::take(&mut state.received));
+        let (held, mut received) = (state.held.take(), std::mem::take(&mut state.received));
+        // The other host would not learn what they depend on.
+        if !self.early.take_unlogged().is_empty() {
+            received.clear();
+        }
         state.forget_all();
         (state.received, state.forwards) = (received, true);
         let leaving = wire.take_leaving();
-        for (entry, packets) in leaving.into_iter().chain(held) {
+        for (entry, packets) in
+            leaving.into_iter().chain(held.into_iter().map(|(entry, output)| (entry, output.packets)))
+        {
             state.replayed.push(entry, &packets);
         }
         drop(state);
@@ -408,12 +439,14 @@ impl Port {
     pub fn not_live(&self) {
         let mut wire = self.wire();
         self.state().forget_all();
+        self.early.take_unlogged();
         wire.stop();
         self.leave_switch();
     }
 
     fn leave_switch(&self) {
         self.switch.set_live(false);
+        self.switch.set_recipient(None);
         self.lan.get().inspect(|lan| lan.has_changed());
         self.room.notify_waiters();
     }
@@ -445,6 +478,20 @@ impl Port {
     /// Adds packets for a guest that is about to look for them.
     pub(super) fn add_awaited(&self, mut packets: Packets) {
         Wire::queue(self, &mut packets, &self.wire().capture);
+    }
+
+    /// vCPU thread: queues an output of the live guest.
+    fn hold_sent(&self, entry: u64, output: Output) {
+        let (mut state, is_early) = (self.state(), output.stamp.is_some());
+        state.addresses.learn(&output.packets);
+        state.hold_output(entry, output);
+        let at_once = state.may_leave(entry) || is_early && state.held.gate.may_leave_early(entry, boot_clock_ns());
+        let address = state.addresses.newest();
+        drop(state);
+        self.switch.learn_address(address);
+        if at_once {
+            self.changed.notify_one();
+        }
     }
 
     /// The live host has sent the packets of entries below `below`. A backup need not repeat them after a take-over.
@@ -498,15 +545,23 @@ impl Network for Port {
     }
 
     fn sent(&self, entry: u64, packets: Packets) {
-        let mut state = self.state();
-        state.addresses.learn(&packets);
-        state.hold_output(entry, packets);
-        let (at_once, address) = (state.may_leave(entry), state.addresses.newest());
-        drop(state);
-        self.switch.learn_address(address);
-        if at_once {
-            self.changed.notify_one();
-        }
+        self.hold_sent(entry, packets.into());
+    }
+
+    fn early_recipient(&self, packets: &Packets) -> Option<WriterId> {
+        self.early.recipient_of(|| {
+            let mut addresses = packets.iter().map(|packet| Ip::of(packet).map(|ip| ip.to));
+            let first = addresses.next()?;
+            first.filter(|_| addresses.all(|other| other == first))
+        })
+    }
+
+    fn sent_early(&self, entry: u64, packets: Packets, recipient: WriterId) {
+        self.hold_sent(entry, Output { packets, stamp: self.early.stamp(entry, recipient) });
+    }
+
+    fn take_dependencies(&self) -> Vec<LogPosition> {
+        self.early.take_unlogged()
     }
 
     fn wait(&self, events: &HostEvents, input_room: bool) {

@@ -11,7 +11,7 @@ use super::NetError;
 use super::lan::flooded::Flooded;
 use super::link::{Handle, Link, LinkError, Medium, Sent};
 use super::pcap::Capture;
-use super::port::Port;
+use super::port::{Output, Port};
 use super::spec::Backend;
 
 /// The most packets that are received or sent in one turn. Heartbeats and acknowledgements share the thread.
@@ -285,9 +285,9 @@ impl Wire {
                 Some(_) => return false,
                 None if budget == 0 => return true,
                 None => {
-                    let Some((entry, packets)) = state.next_output() else { return false };
+                    let Some((entry, Output { packets, stamp })) = state.next_output() else { return false };
                     drop(state);
-                    let (switched, packets) = port.switch.divert(packets);
+                    let (switched, packets) = port.switch.divert(packets, stamp);
                     budget = budget.saturating_sub(self.count_switched(&switched));
                     self.leaving = (!packets.is_empty()).then_some(Leaving { entry, packets, gone: 0 });
                     continue;

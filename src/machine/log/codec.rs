@@ -12,7 +12,7 @@
 //! one, so equal logs have equal bytes. The specification is `docs/reference/log-format.md`.
 
 use super::bytes::{Bytes, Short, width};
-use super::entry::{Answer, Body, Entry};
+use super::entry::{Answer, Body, Entry, LogPosition, WriterId};
 use crate::machine::digest::{Digest, PageCheck};
 use crate::machine::execution_point::ExecutionPoint;
 use crate::machine::interface::{ConsoleInput, Control, EndReason};
@@ -48,6 +48,7 @@ const STREAM_INPUT: u64 = 8;
 const DISK_EARLY: u64 = 9;
 /// [`Control::Attach`]. The number before it is that of a [`CUT`].
 const ATTACH: u64 = 11;
+const DEPENDENCY: u64 = 12;
 
 /// A batch of a machine log that counts as one entry: the entries after it do not continue those before it, and need a
 /// later snapshot. Decoders refuse it.
@@ -164,6 +165,7 @@ impl Encoder {
             Body::End(_) => END,
             Body::Console(_)
             | Body::Packets(_)
+            | Body::Dependency(_)
             | Body::Sent { .. }
             | Body::Answer(Answer::HostName(_))
             | Body::DiskRequests { .. }
@@ -202,6 +204,15 @@ impl Encoder {
             Body::Packets(batch) => {
                 short.put(PACKETS, 1);
                 packets::encode(batch, short, out)?;
+            }
+            Body::Dependency(LogPosition { writer, entry }) => {
+                short.put(DEPENDENCY, 1);
+                out.extend_from_slice(short.bytes());
+                short = Short::new();
+                short.put(writer.log, 8);
+                short.varint(writer.generation);
+                short.varint(*entry);
+                out.extend_from_slice(short.bytes());
             }
             Body::Sent { packets, bytes, check } => {
                 packets::check_sent(*packets, *bytes)?;
@@ -394,6 +405,11 @@ impl Decoder {
             DIGEST => Body::Digest(Box::new(self.decode_digest(&mut bytes)?)),
             EXTENDED => match bytes.take(1)? {
                 PACKETS => Body::Packets(packets::decode(&mut bytes)?),
+                DEPENDENCY => {
+                    let (log, odd) = (bytes.take(8)?, CodecError::NotCanonical(Field::Dependency));
+                    let writer = WriterId { log, generation: bytes.varint()?.ok_or(odd)? };
+                    Body::Dependency(LogPosition { writer, entry: bytes.varint()?.ok_or(odd)? })
+                }
                 SENT => {
                     let packets = decode_u32(&mut bytes, Field::PacketCount)?;
                     packets::check_count(packets.into())?;
@@ -445,6 +461,7 @@ impl Decoder {
             | Body::Tick
             | Body::Output { .. }
             | Body::Packets(_)
+            | Body::Dependency(_)
             | Body::Sent { .. }
             | Body::DiskRequests { .. }
             | Body::Disk(_)

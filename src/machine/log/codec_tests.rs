@@ -2,7 +2,7 @@
 //! unchanged. (Random entries and random bytes: `tests/machine/bad_input_log.rs`.)
 
 use super::codec::{CodecError, Decoder, Encoder, Field};
-use super::entry::{Answer, Body, Entry};
+use super::entry::{Answer, Body, Entry, LogPosition, WriterId};
 use crate::machine::blocks::{Completion, MAX_COUNT, MAX_REQUEST, Operation, Outcome, Request};
 use crate::machine::digest::{Digest, PageCheck};
 use crate::machine::execution_point::ExecutionPoint;
@@ -137,6 +137,14 @@ fn documented() -> Vec<(Entry, &'static [u8])> {
         (
             entry(413, 0, Body::Disk(vec![completion(3, by_reference(4096, 9))])),
             b"\x07\x04\x03\x1d\x01\x02\x40\x09\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0\x13\x13\x13",
+        ),
+        (
+            entry(
+                413,
+                0,
+                Body::Dependency(LogPosition { writer: WriterId { log: 0x0102, generation: 3 }, entry: 300 }),
+            ),
+            b"\x07\x0c\x02\x01\x00\x00\x00\x00\x00\x00\x03\xac\x02",
         ),
         (entry(413, 0, Body::WallClock(1_700_000_000_000_000_000)), b"\x07\x06\x00\x00\x2a\x36\xfe\x9c\x97\x17"),
         (entry(413, 0, Body::Control(Control::Pause)), &[0x07, 0x05, 0]),

@@ -1,6 +1,6 @@
 //! Describes log entries in one line each, for `lockstep log` and for reports of a divergence.
 
-use super::entry::{Answer, Body};
+use super::entry::{Answer, Body, LogPosition};
 use crate::machine::blocks::Outcome;
 use crate::machine::digest::REGISTER_NAMES;
 use crate::machine::interface::{ConsoleInput, Control};
@@ -39,11 +39,13 @@ pub enum Kind {
     WallClock,
     /// [`Body::Preemption`].
     Preemption,
+    /// [`Body::Dependency`].
+    Dependency,
 }
 
 impl Kind {
     /// All kinds, in the order of their numbers in the byte format.
-    pub const ALL: [Kind; 15] = [
+    pub const ALL: [Kind; 16] = [
         Kind::Clock,
         Kind::Entropy,
         Kind::Tick,
@@ -59,6 +61,7 @@ impl Kind {
         Kind::Control,
         Kind::WallClock,
         Kind::Preemption,
+        Kind::Dependency,
     ];
 
     /// The name in the output of `lockstep log`.
@@ -77,6 +80,7 @@ impl Kind {
             Kind::Control => "control",
             Kind::WallClock => "wall",
             Kind::Preemption => "preempt",
+            Kind::Dependency => "depends",
             Kind::Digest => "digest",
             Kind::End => "end",
         }
@@ -101,6 +105,7 @@ impl Body {
             Body::Control(_) => Kind::Control,
             Body::WallClock(_) => Kind::WallClock,
             Body::Preemption(_) => Kind::Preemption,
+            Body::Dependency(_) => Kind::Dependency,
             Body::Digest(_) => Kind::Digest,
             Body::End(_) => Kind::End,
         }
@@ -129,6 +134,9 @@ pub fn details(body: &Body) -> String {
         Body::Packets(packets) => {
             let count = packets.len() as u32;
             format!("{count} packet{} {} bytes", plural(count), packets.bytes().len())
+        }
+        Body::Dependency(LogPosition { writer, entry }) => {
+            format!("log {:016x} generation {} entry {entry}", writer.log, writer.generation)
         }
         Body::Sent { packets, bytes, check } => {
             format!("{packets} packet{} {bytes} bytes check {check:08x}", plural(*packets))

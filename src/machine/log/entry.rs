@@ -40,6 +40,9 @@ pub enum Body {
     },
     /// Event: packets reached the network card; never none.
     Packets(Packets),
+    /// Packets after this entry may have left their sender early. Its log must keep this position, or all from here on is
+    /// an orphan (`docs/internals/early-packets.md`). The guest does not notice this entry.
+    Dependency(LogPosition),
     /// Output: the guest sent packets.
     Sent {
         /// How many; never 0.
@@ -79,6 +82,24 @@ pub enum Answer {
     HostName(u64),
 }
 
+/// The host that writes a machine log, from its boot or takeover on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, bincode::Encode, bincode::Decode)]
+pub struct WriterId {
+    /// The log's number.
+    pub log: u64,
+    /// The generation in which the host has begun or recovered it.
+    pub generation: u64,
+}
+
+/// An entry of a machine log, as its writer knows it. After a restore, another entry may have the same number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, bincode::Encode, bincode::Decode)]
+pub struct LogPosition {
+    /// The writer.
+    pub writer: WriterId,
+    /// The entry's number.
+    pub entry: u64,
+}
+
 impl Entry {
     /// Changes the entry for tests of divergence: sets a clock one second ahead, flips a bit of the value, or, if there
     /// is none, moves the entry to the next safepoint.
@@ -92,9 +113,13 @@ impl Entry {
             Body::Console(input) if !input.bytes.is_empty() => input.bytes[0] ^= 1,
             // A replay would run for ever in search of a later safepoint, so this drops the state instead.
             Body::Preemption(part) => part.bytes.clear(),
-            Body::Tick | Body::Console(_) | Body::Packets(_) | Body::Disk(_) | Body::Control(_) | Body::End(_) => {
-                self.at.polls += 1;
-            }
+            Body::Tick
+            | Body::Console(_)
+            | Body::Packets(_)
+            | Body::Dependency(_)
+            | Body::Disk(_)
+            | Body::Control(_)
+            | Body::End(_) => self.at.polls += 1,
         }
     }
 }

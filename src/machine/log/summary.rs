@@ -128,6 +128,7 @@ impl Summary {
             | Body::Control(_)
             | Body::WallClock(_)
             | Body::Preemption(_)
+            | Body::Dependency(_)
             | Body::Digest(_)
             | Body::End(_) => {}
         }

@@ -80,7 +80,7 @@ pub enum Snapshots {
 /// The state of the machine log and the disk at the time of a decision.
 #[derive(Clone, Copy, Debug)]
 pub struct Observation {
-    /// A write quorum has the entries below this number.
+    /// The entries below this number are [safe](crate::dependencies): a write quorum has them, and all that they depend on.
     pub stored: u64,
     /// The storage nodes lack too much of the log, or are short of room for it.
     pub is_log_congested: bool,

@@ -77,7 +77,7 @@ impl Known {
         Known { register, newest: watch::Sender::default() }
     }
 
-    pub(crate) fn register(&self) -> &dyn SharedValue {
+    pub(super) fn register(&self) -> &dyn SharedValue {
         &*self.register
     }
 

@@ -104,7 +104,8 @@ impl LogAccess {
         LogAccess { register: Arc::new(KnownEntry(Entry { known: known.clone(), log: self.log })), ..self.clone() }
     }
 
-    fn of_store(known: &Known, log: u64, settings: Settings) -> Self {
+    /// The log with this number.
+    pub fn of_store(known: &Known, log: u64, settings: Settings) -> Self {
         let register = Arc::new(Entry { known: known.clone(), log });
         LogAccess { log, addresses: addresses(known), register, settings }
     }

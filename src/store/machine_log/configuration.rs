@@ -85,6 +85,13 @@ impl Replicas {
         self
     }
 
+    /// Equal for logs on the same disks with the same quorum. Those work or fail together.
+    pub fn fingerprint(&self) -> u64 {
+        // Identities are random.
+        let disks = self.members.iter().map(|member| member.node.0 << (u64::BITS - NodeId::DISK_BITS));
+        disks.fold(self.write_quorum as u64, |sum, disk| sum ^ disk)
+    }
+
     /// How many nodes must store an entry before it is durable.
     pub fn write_quorum(&self) -> usize {
         self.write_quorum

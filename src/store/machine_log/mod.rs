@@ -17,6 +17,7 @@
 //! | [`files`] | stores the log of a node in files |
 //! | [`server`] | connects nodes with their files and with connections |
 //! | [`client`] | connects recovery, writer and reader with the nodes and with the arbiter |
+//! | [`probe`] | finds out how much of a log is durable, without its writer |
 //! | `relay` | lets the machine's backup pass bulk entries on to the nodes |
 //! | [`catalogue`] | finds logs in the store's catalogue, and chooses the nodes of new ones |
 //! | [`archive`] | keeps old snapshots and entries in an object store |
@@ -42,6 +43,7 @@ pub mod history;
 pub mod keeper;
 pub mod message;
 pub mod node;
+pub mod probe;
 pub mod reader;
 pub mod recovery;
 pub mod relay;

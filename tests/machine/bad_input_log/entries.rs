@@ -1,6 +1,6 @@
 //! Random entries of a log.
 
-use lockstep_machine::log::entry::{Answer, Body, Entry};
+use lockstep_machine::log::entry::{Answer, Body, Entry, LogPosition, WriterId};
 use lockstep_machine::machine::blocks::{Completion, Completions, MAX_REQUEST, Outcome, Reference};
 use lockstep_machine::machine::digest::{Digest, PageCheck};
 use lockstep_machine::machine::execution_point::ExecutionPoint;
@@ -91,6 +91,9 @@ fn body() -> impl Strategy<Value = Body> {
         1 => sent(),
         1 => number().prop_map(|value| Body::Answer(Answer::HostName(value))),
         1 => number().prop_map(Body::WallClock),
+        1 => (number(), number(), number()).prop_map(|(log, generation, entry)| {
+            Body::Dependency(LogPosition { writer: WriterId { log, generation }, entry })
+        }),
         1 => (number(), any::<u128>())
             .prop_map(|(bytes, digest)| Body::Control(Control::Attach(RootImageId { bytes, digest }))),
         1 => (1..=256u32, any::<u32>(), any::<u32>())
@@ -149,6 +152,7 @@ pub fn log() -> impl Strategy<Value = Vec<Entry>> {
                     | Body::Control(_)
                     | Body::WallClock(_)
                     | Body::Preemption(_)
+                    | Body::Dependency(_)
                     | Body::Digest(_)
                     | Body::End(_) => {}
                 }

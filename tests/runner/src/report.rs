@@ -50,7 +50,18 @@ impl Report {
         let mut table = File::create(directory.join("times.tsv"))?;
         writeln!(table, "suite\ttest\tresult\tstart\tseconds\tprocessor seconds")?;
         let (ended, failures, panics, costly, left_out, passes) = Default::default();
-        Ok(Report { directory, table, started: Instant::now(), ended, passed: 0, failures, panics, costly, left_out, passes })
+        Ok(Report {
+            directory,
+            table,
+            started: Instant::now(),
+            ended,
+            passed: 0,
+            failures,
+            panics,
+            costly,
+            left_out,
+            passes,
+        })
     }
 
     pub fn log_of(&self, test: &Test) -> PathBuf {

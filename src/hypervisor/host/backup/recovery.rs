@@ -1,6 +1,8 @@
 //! How a host that takes over gets what it lacks from the machine log: entries, or the whole machine.
 
+use bytes::Bytes;
 use lockstep_machine::log::codec::CUT;
+use lockstep_machine::log::entry::{Body, Entry};
 use lockstep_machine::log::file::LogReader;
 use lockstep_machine::machine::Tracking;
 use lockstep_machine::os::clock::boot_clock_ns;
@@ -15,6 +17,15 @@ use crate::host::HostError;
 use crate::host::machine_log::{HostLog, MachineLogError, News};
 use crate::migration::snapshot;
 
+/// A recovered batch that is being decoded.
+pub(super) struct Recovered {
+    first: u64,
+    count: u32,
+    log: Bytes,
+    /// The bytes of `log` that are not decoded yet.
+    rest: usize,
+}
+
 impl Driver<'_> {
     /// Handles news of the machine log.
     pub(super) fn on_machine_log(&mut self, news: News) -> Result<(), HostError> {
@@ -28,6 +39,10 @@ impl Driver<'_> {
                 Ok(())
             }
             News::Entries(batch) => self.on_recovered(batch),
+            News::Decided(writer, fate) => {
+                self.role.fates.insert(writer, fate);
+                self.role.undecided.take().map_or(Ok(()), |batch| self.decode_recovered(batch))
+            }
             News::Ready(log) => self.on_log_ready(log),
             News::Fenced(fenced) => self.feed(Input::Fenced { newer: fenced.newer }),
             News::Failed(error) => Err(error.into()),
@@ -56,8 +71,36 @@ impl Driver<'_> {
         let (skip, next) = (std::mem::take(&mut self.role.skip_bytes), self.role.stream.decoder().entries());
         let (end, log) = (batch.end(), batch.bytes.slice(skip.min(batch.bytes.len())..));
         let (first, count) = (batch.first.max(next), end.saturating_sub(batch.first.max(next)) as u32);
-        self.decode(first, count, &log).map_err(MachineLogError::Entries)?;
-        self.replay(first, count, log, 0);
+        self.role.stream.begin(first, count).map_err(MachineLogError::Entries)?;
+        self.role.entries.clear();
+        self.decode_recovered(Recovered { first, count, rest: log.len(), log })
+    }
+
+    /// Decodes the rest of a batch, and has it replayed. The guest must not get packets whose sender has lost them, so
+    /// this waits for the fate of each dependency, and cuts the log at one that is lost.
+    fn decode_recovered(&mut self, batch: Recovered) -> Result<(), HostError> {
+        let mut rest = &batch.log[batch.log.len() - batch.rest..];
+        loop {
+            if let Some(&Entry { body: Body::Dependency(position), .. }) = self.role.entries.last() {
+                match self.role.fates.get(&position.writer).and_then(|fate| fate.keeps(position.entry)) {
+                    Some(true) => {}
+                    Some(false) => {
+                        tracing::warn!("going back to before the last packets of a neighbour, whose log has lost them");
+                        self.role.entries.pop();
+                        self.role.takeover.on_batch(batch.first + u64::from(batch.count), true);
+                        break;
+                    }
+                    None => {
+                        self.host.machine_log.iter_mut().for_each(|log| log.decide(position));
+                        self.role.undecided = Some(Recovered { rest: rest.len(), ..batch });
+                        return Ok(());
+                    }
+                }
+            }
+            let Some(entry) = self.role.stream.next(&mut rest).map_err(MachineLogError::Entries)? else { break };
+            self.role.entries.push(entry);
+        }
+        self.replay(batch.first, batch.count, batch.log, 0);
         Ok(())
     }
 

@@ -47,6 +47,9 @@ pub enum MachineLogError {
         /// The end of the log that this host has executed.
         entries: u64,
     },
+    /// The guest is an orphan. Its restore goes back to before these packets.
+    #[error("the guest must be restored too: a neighbour was restored to before it sent the last packets to this one")]
+    Orphan,
     /// A volume does not say on which entries its contents depend.
     #[error("a volume of the machine cannot be read")]
     Volume(#[source] std::io::Error),
@@ -73,6 +76,7 @@ impl MachineLogError {
             | MachineLogError::Gone(_)
             | MachineLogError::Entries(_)
             | MachineLogError::Gap { .. }
+            | MachineLogError::Orphan
             | MachineLogError::Volume(_)
             | MachineLogError::File(_)
             | MachineLogError::Temporary(_) => false,

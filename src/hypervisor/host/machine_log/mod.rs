@@ -6,12 +6,14 @@
 
 mod cut;
 pub(super) mod earlier;
+mod early_packets;
 mod error;
 mod floor;
 mod growth;
 mod pace;
 mod recent;
 pub mod replayer;
+mod resolver;
 pub(super) mod snapshots;
 pub mod stream;
 mod volume_snapshots;
@@ -22,11 +24,13 @@ use std::time::Duration;
 
 use lockstep_arbiter::catalogue;
 use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_machine::log::entry::WriterId;
 use lockstep_machine::log::file::LogWriter;
 use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_os::task;
 use lockstep_replication::ReleaseOn;
+use lockstep_replication::dependencies::Fate;
 use lockstep_store::catalogue::Known;
 use lockstep_store::machine_log::client::{Fenced, LogAccess, LogState, MachineLog, Progress};
 use lockstep_store::machine_log::configuration::Replicas;
@@ -41,6 +45,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::disk::port::DiskPort;
+use crate::net::early::Early;
 use crate::status::{LogNodePart, LogNodeStatus, LogStatus};
 
 pub use error::MachineLogError;
@@ -64,6 +69,8 @@ pub enum News {
     Snapshot(NamedTempFile, SnapshotRecord),
     /// Entries that this host lacks.
     Entries(Batch),
+    /// The answer to [`HostLog::decide`].
+    Decided(WriterId, Fate),
     /// This host is the writer, and has all entries.
     Ready(MachineLog),
     /// Another host has won this generation.
@@ -115,6 +122,8 @@ pub struct HostLog {
     recovering_since: Option<Instant>,
     cut: watch::Sender<cut::Findings>,
     relay: Relay,
+    early: Arc<Early>,
+    neighbours: early_packets::Neighbours,
 }
 
 /// How far the recovery of a machine is.
@@ -132,8 +141,15 @@ enum Recovery {
 }
 
 impl HostLog {
-    /// The log of the machine `vm`. The arbiter says which nodes keep it.
-    pub fn new(vm: &str, release_on: ReleaseOn, arbiter: ArbiterUri, disk: Option<Arc<DiskPort>>) -> Self {
+    /// The log of the machine `vm`, whose pair has this `timeout`. The arbiter says which nodes keep it.
+    pub fn new(
+        vm: &str,
+        release_on: ReleaseOn,
+        arbiter: ArbiterUri,
+        disk: Option<Arc<DiskPort>>,
+        early: Arc<Early>,
+        timeout: Duration,
+    ) -> Self {
         let catalogue = Arc::new(Catalogue { arbiter, known: OnceCell::new() });
         let mut tasks = JoinSet::new();
         let follows = catalogue.clone();
@@ -142,6 +158,9 @@ impl HostLog {
                 known.follow(CATALOGUE_PAUSE).await;
             }
         }));
+        let resolver =
+            resolver::Resolver { catalogue: catalogue.clone(), vm: vm.into(), timeout, is_full: Arc::default() };
+        let neighbours = early_packets::Neighbours::start(resolver, early.clone());
         let (log, progress, reported, state, steps, recent) = Default::default();
         HostLog {
             vm: vm.into(),
@@ -161,6 +180,8 @@ impl HostLog {
             recovering_since: None,
             cut: watch::Sender::default(),
             relay: Relay::default(),
+            early,
+            neighbours,
         }
     }
 
@@ -256,6 +277,18 @@ impl HostLog {
                 // A boot may have ended the log just before this host claimed it.
                 None if !has_open_log(&catalogue.get().await?, vm) => return Err(MachineLogError::None(vm.clone())),
                 None => {
+                    match resolver::note_restore(&catalogue.get().await?, &log).await? {
+                        Ok(true) => {}
+                        Ok(false) => {
+                            tracing::error!("the log of `{vm}` lacks packets that a neighbour has kept");
+                            persist(|| catalogue.note_end(vm, generation)).await?;
+                            return Err(MachineLogError::None(vm.clone()));
+                        }
+                        Err(fenced) => {
+                            let _ = steps.send(News::Fenced(fenced)).await;
+                            return Ok(());
+                        }
+                    }
                     let (file, record) = persist(|| newest_snapshot(&access, end, &recovery)).await?;
                     let entry = record.entry;
                     let is_doubtful = persist(|| cut::restore_may_meet_cut(&log, entry)).await?;
@@ -287,14 +320,24 @@ impl HostLog {
         self.reported = *log.progress().borrow();
         (self.progress, self.state) = (Some(log.progress()), Some(log.state()));
         self.keep(log.upkeep());
+        let writer = resolver::writer_of(&log);
         self.log = Some(log);
         self.send();
-        self.log.as_ref().map_or(0, MachineLog::next)
+        let next = self.log.as_ref().map_or(0, MachineLog::next);
+        self.early.set_writer(Some((writer, next)));
+        self.early.set_durable(self.durable());
+        next
+    }
+
+    /// Has all entries made safe, because something waits for that.
+    pub fn send(&mut self) {
+        self.send_own();
+        self.early.ask_neighbours();
     }
 
     /// Sends the nodes all entries that they lack.
-    pub fn send(&mut self) {
-        (self.unsent_bytes, self.sent_at) = (0, Instant::now());
+    fn send_own(&mut self) {
+        (self.unsent_bytes, self.sent_at, self.neighbours.unsent_since) = (0, Instant::now(), None);
         let Some(log) = &mut self.log else { return };
         for Batch { first, count, bytes } in self.recent.starting_at(log.next()) {
             if first == log.next() {
@@ -330,6 +373,8 @@ impl HostLog {
     /// for them, or some time later.
     pub fn append(&mut self, batch: Batch, is_awaited: bool) {
         self.unsent_bytes += batch.bytes.len();
+        self.early.set_appended(batch.end());
+        self.neighbours.appended = batch.end();
         self.recent.push(batch);
         if is_awaited {
             self.send();
@@ -339,11 +384,18 @@ impl HostLog {
     }
 
     /// Sends entries that nobody waits for after some time, even if no others follow.
-    pub(crate) fn send_if_due(&mut self) {
+    fn send_if_due(&mut self) {
         let pause = if self.unsent_bytes < IDLE_BYTES { IDLE_SEND_PAUSE } else { SEND_PAUSE };
-        if self.unsent_bytes >= SEND_BYTES || self.unsent_bytes > 0 && self.sent_at.elapsed() >= pause {
-            self.send();
+        let is_old = self.unsent_bytes > 0 && self.sent_at.elapsed() >= pause;
+        if self.unsent_bytes >= SEND_BYTES || is_old || self.neighbours.is_flush_due() {
+            self.send_own();
         }
+    }
+
+    /// Called regularly on the host that runs the machine.
+    pub(crate) fn refresh(&mut self) {
+        self.send_if_due();
+        self.note_room();
     }
 
     /// Passes entries on to a node, as this backup's primary has ordered.
@@ -356,15 +408,21 @@ impl HostLog {
     /// This host is not the writer any more.
     pub fn release(&mut self) {
         (self.log, self.progress, self.reported, self.state) = Default::default();
+        self.early.set_writer(None);
+        self.neighbours.handed_over = self.neighbours.appended;
     }
 
-    /// Waits until the entries below this number are durable, but not for longer than the nodes usually need. `false`:
+    /// Waits until the entries below this number are safe, but not for longer than the nodes usually need. `false`:
     /// they are not. A host that does not write the log has nothing to wait for.
     pub(crate) async fn until_durable(&mut self, entries: u64) -> bool {
         self.send();
         let Some(progress) = &mut self.progress else { return true };
         let is_durable = |progress: &Progress| progress.durable.is_some_and(|durable| durable >= entries);
-        let is_durable = matches!(timeout(DURABLE_PATIENCE, progress.wait_for(is_durable)).await, Ok(Ok(_)));
+        let is_safe = async {
+            self.early.until_resolved(entries).await;
+            progress.wait_for(is_durable).await.is_ok()
+        };
+        let is_durable = timeout(DURABLE_PATIENCE, is_safe).await == Ok(true);
         if !is_durable {
             tracing::warn!("too few storage nodes answer: the guest's last outputs are lost");
         }
@@ -379,6 +437,7 @@ impl HostLog {
     /// What a host that takes the machine over waits for, when it has executed the entries below this number.
     pub(super) fn recovery_waits_for(&self, executed: u64) -> Option<String> {
         match *self.recovery.borrow() {
+            _ if self.neighbours.is_deciding() => Some("the log of a neighbour, whose packets it has got".into()),
             Recovery::AskingVolumes => Some("the storage nodes that keep its volumes".into()),
             Recovery::Fetching { bytes } => Some(format!("its snapshot of {} MiB", bytes.div_ceil(1 << 20))),
             Recovery::Replaying { first, end } if executed.max(first) < end => {
@@ -404,6 +463,11 @@ impl HostLog {
     /// Entries below this number are durable.
     pub fn durable(&self) -> u64 {
         self.progress().durable.unwrap_or(0)
+    }
+
+    /// Entries below this number are durable, and so is all that they depend on.
+    pub fn safe(&self) -> u64 {
+        self.durable().min(self.early.progress().resolved_below)
     }
 
     /// What the writer has reached. It changes only with [`News`], so that the protocol and the output gates agree.
@@ -438,6 +502,12 @@ impl HostLog {
             write_quorum: configuration.replicas.write_quorum(),
             nodes: state.nodes.iter().map(node).collect(),
         })
+    }
+}
+
+impl Drop for HostLog {
+    fn drop(&mut self) {
+        self.early.reset();
     }
 }
 
@@ -534,14 +604,22 @@ async fn newest_snapshot(
 /// Waits for news of the machine log; forever without one. Cancelling the wait loses nothing.
 pub async fn news(log: &mut Option<HostLog>) -> News {
     let Some(log) = log else { return std::future::pending().await };
-    let HostLog { steps, progress, reported, .. } = log;
+    let is_deciding = log.neighbours.is_deciding();
     tokio::select! {
         biased;
-        news = step(steps) => news,
-        progress = changed(progress) => {
-            *reported = progress;
+        news = step(&mut log.steps), if !is_deciding => news,
+        progress = changed(&mut log.progress) => {
+            log.reported = progress;
+            log.early.set_durable(log.durable());
             News::Progress(progress)
         }
+        requested = log.early.next_request() => {
+            if log.written().is_some_and(|written| written.next() < requested) {
+                log.send_own();
+            }
+            News::Progress(log.reported)
+        }
+        news = log.neighbours.news() => news,
     }
 }
 
@@ -569,10 +647,14 @@ async fn changed(progress: &mut Option<watch::Receiver<Progress>>) -> Progress {
 mod tests {
     use super::*;
 
+    fn host_log() -> HostLog {
+        HostLog::new("vm", ReleaseOn::Quorum, "/register".parse().unwrap(), None, Arc::default(), Duration::ZERO)
+    }
+
     #[tokio::test]
     async fn entries_that_nobody_waits_for_are_sent_even_if_no_others_follow() {
         for (bytes, pause) in [(1, IDLE_SEND_PAUSE), (IDLE_BYTES, SEND_PAUSE)] {
-            let mut log = HostLog::new("vm", ReleaseOn::Quorum, "/register".parse().unwrap(), None);
+            let mut log = host_log();
             log.append(Batch { first: 0, count: 1, bytes: vec![0; bytes].into() }, false);
             log.sent_at = Instant::now();
             log.send_if_due();
@@ -585,7 +667,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_restore_says_how_far_it_is() {
-        let log = HostLog::new("vm", ReleaseOn::Quorum, "/register".parse().unwrap(), None);
+        let log = host_log();
         log.recovery.send_replace(Recovery::Fetching { bytes: 5 << 20 });
         assert_eq!(log.recovery_waits_for(0).unwrap(), "its snapshot of 5 MiB");
         log.recovery.send_replace(Recovery::Replaying { first: 100, end: 300 });
@@ -596,7 +678,7 @@ mod tests {
 
     #[tokio::test]
     async fn entries_count_as_durable_only_with_the_news_that_releases_their_outputs() {
-        let mut log = HostLog::new("vm", ReleaseOn::Quorum, "/register".parse().unwrap(), None);
+        let mut log = host_log();
         let (writer, progress) = watch::channel(Progress::default());
         log.progress = Some(progress);
         writer.send_modify(|progress| progress.durable = Some(7));

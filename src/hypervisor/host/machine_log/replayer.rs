@@ -14,7 +14,7 @@ use lockstep_store::machine_log::snapshots::{SnapshotError, SnapshotRecord};
 use lockstep_store::space::{FileSystem, ScratchWriter};
 use tokio::runtime::Handle;
 
-use super::stream;
+use super::{resolver, stream};
 use crate::execution::captures::When;
 use crate::execution::file_log::Watch;
 use crate::execution::references::ReferenceReader;
@@ -53,8 +53,12 @@ impl Replayer for NodeReplayer {
         }
         let (watch, access, runtime) = (Arc::new(Watch::default()), access.clone(), Handle::current());
         let (is_full, has_stored) = (is_full.clone(), Arc::new(AtomicBool::new(false)));
-        let stores = has_stored.clone();
+        let (stores, known) = (has_stored.clone(), self.known.clone());
         let each = move |snapshot: Snapshot<'_>| {
+            for position in &snapshot.dependencies {
+                let is_kept = runtime.block_on(resolver::is_kept(&known, *position))?;
+                anyhow::ensure!(is_kept, "the guest has packets that their sender's log may lack");
+            }
             let (file, moment) = (super::snapshot_file()?, snapshot.moment);
             if moment.entry > newest.entry {
                 // The replay has read all of it, and the new snapshot may need its space.

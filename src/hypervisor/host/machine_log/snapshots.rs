@@ -6,7 +6,7 @@
 
 use std::convert::Infallible;
 use std::fs::File;
-use std::io::{self, Seek};
+use std::io::Seek;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use lockstep_machine::machine::pages::{DirtyLog, RestingLog};
 use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_os::priority::set_ordinary_priority;
 use lockstep_os::task::Runtime;
-use lockstep_store::machine_log::client::{LogAccess, MachineLog, Progress};
+use lockstep_store::machine_log::client::{LogAccess, Progress};
 use lockstep_store::machine_log::snapshots::{ANNOUNCEMENT_PAUSE, Series, SnapshotRecord};
 use lockstep_store::machine_log::upkeep::Upkeep;
 use lockstep_store::space::ScratchWriter;
@@ -25,6 +25,7 @@ use tempfile::NamedTempFile;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::HostLog;
 use super::growth::{Growth, SHORTAGE_PAUSE, STEP_BYTES};
 use super::pace::Pace;
 use super::volume_snapshots::VolumeSnapshots;
@@ -35,6 +36,7 @@ use crate::host::outgoing::{Outgoing, Place};
 use crate::migration::VmHandle;
 use crate::migration::heap::release_free_memory;
 use crate::migration::precopy::{self, CopyError, Destination, Still};
+use crate::net::early::Early;
 use crate::status::SnapshotStatus;
 
 /// The guest is paused for the last pages when at most this many bytes are left.
@@ -111,15 +113,17 @@ struct Outcome {
 }
 
 impl SnapshotThread {
-    /// Starts it for the machine that logs to `outgoing`. This host has `logged` so many bytes.
+    /// Starts it for the machine that logs to `outgoing`. This host has `logged` so many bytes. `None`: it does not write the
+    /// log, or has no thread left.
     pub fn start(
         vm: VmHandle,
         outgoing: Arc<Outgoing>,
         disk: Option<Arc<DiskPort>>,
-        log: &MachineLog,
+        host_log: &HostLog,
         schedule: Schedule,
         logged: u64,
-    ) -> io::Result<Self> {
+    ) -> Option<Self> {
+        let log = host_log.written()?;
         let (alive, mut dropped) = watch::channel(());
         let growth = Growth::new(log.upkeep(), vm.boot.memory_bytes, logged);
         let pace = Pace::new(Instant::now().into_std(), logged);
@@ -140,28 +144,32 @@ impl SnapshotThread {
             access: log.access().clone(),
             upkeep: log.upkeep(),
             progress: log.progress(),
+            early: host_log.early.clone(),
             dropped: dropped.clone(),
             previous: None,
             logged: trigger.logged.subscribe(),
             growth,
             outcome: told,
         };
-        std::thread::Builder::new().name("snapshots".into()).spawn(move || {
-            set_ordinary_priority();
-            let work = async {
-                tokio::select! {
-                    biased;
-                    _ = dropped.changed() => {}
-                    never = maker.run(schedule) => match never {},
-                    never = keep_volumes => match never {},
+        std::thread::Builder::new()
+            .name("snapshots".into())
+            .spawn(move || {
+                set_ordinary_priority();
+                let work = async {
+                    tokio::select! {
+                        biased;
+                        _ = dropped.changed() => {}
+                        never = maker.run(schedule) => match never {},
+                        never = keep_volumes => match never {},
+                    }
+                };
+                match Runtime::single_threaded() {
+                    Ok(runtime) => runtime.block_on(work),
+                    Err(error) => tracing::warn!(%error, "this host makes no snapshots"),
                 }
-            };
-            match Runtime::single_threaded() {
-                Ok(runtime) => runtime.block_on(work),
-                Err(error) => tracing::warn!(%error, "this host makes no snapshots"),
-            }
-        })?;
-        Ok(SnapshotThread { _alive: alive, trigger, outcome, pace, references })
+            })
+            .ok()?;
+        Some(SnapshotThread { _alive: alive, trigger, outcome, pace, references })
     }
 
     /// Makes a snapshot due, because the last one has an image that the guest has detached.
@@ -215,6 +223,7 @@ struct Maker {
     access: LogAccess,
     upkeep: Upkeep,
     progress: watch::Receiver<Progress>,
+    early: Arc<Early>,
     dropped: watch::Receiver<()>,
     /// The snapshots so far, and what has changed since the last one.
     previous: Option<(Series, RestingLog)>,
@@ -323,6 +332,8 @@ impl Maker {
             .wait_for(|progress| progress.allows_snapshot(entry))
             .await
             .context("another host writes the log")?;
+        // A restore could not go back behind the snapshot.
+        self.early.until_resolved(entry).await;
         let record = SnapshotRecord { entry, batch, skip_bytes, wall_ns, bytes: 0 };
         let series = series.unwrap_or_default().store(&self.access, record, file.path(), memory_bytes).await?;
         self.previous = Some((series, changes));

@@ -20,7 +20,7 @@ impl Driver<'_> {
         }
         let Some(connection) = &self.host.connection else { return };
         let durable_end = self.host.stored().min(self.role.awaited_end);
-        let is_acknowledged = self.protocol.acked() >= durable_end;
+        let is_acknowledged = self.protocol.acked() >= durable_end.max(self.role.early_end);
         if std::mem::replace(&mut self.role.durable_end, durable_end) < durable_end {
             connection.deferral.note(is_acknowledged);
         }

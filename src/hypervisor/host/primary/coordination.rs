@@ -16,6 +16,7 @@ use crate::host::HostError;
 use crate::host::machine_log::HostLog;
 use crate::host::machine_log::snapshots::{Schedule, SnapshotThread};
 use crate::host::state::HostState;
+use crate::host::terms::Terms;
 use crate::migration::source::Source;
 use crate::status::ONLY_JOIN_WAITS;
 
@@ -48,16 +49,20 @@ impl Driver<'_> {
 
     /// Whether the log may have reads by reference. A new backup is asked before its state is captured.
     fn allows_references(&self) -> bool {
+        self.allows_new_entries(|terms| terms.takes_references) && !self.host.control.settings().has_older_restorer
+    }
+
+    /// Whether the log may have entries that only some replicas `take`, and that the nodes should not have to replay.
+    pub(super) fn allows_new_entries(&self, takes: fn(&Terms) -> bool) -> bool {
         let suits_backup = match &self.host.connection {
-            Some(connection) => connection.peer_terms.as_ref().is_some_and(|terms| terms.takes_references),
+            Some(connection) => connection.peer_terms.as_ref().is_some_and(takes),
             // Until then, the backup that was lost may win, and replay the machine log.
             None => self.protocol.phase() == Phase::Unprotected,
         };
-        self.host.terms.takes_references
+        takes(&self.host.terms)
             && suits_backup
             && self.host.control.snapshot_after().is_some()
             && !self.host.takes_checkpoints()
-            && !self.host.control.settings().has_older_restorer
     }
 
     fn observe(&self) -> Observation {
@@ -122,7 +127,7 @@ impl Driver<'_> {
         let after = self.host.control.snapshot_after().unwrap_or(Duration::MAX);
         let schedule = if is_urgent { Schedule::urgent(after) } else { Schedule::new(after, log.take_recovery_time()) };
         let (outgoing, disk) = (self.role.recording.outgoing.clone(), self.host.backends.disk.clone());
-        SnapshotThread::start(vm, outgoing, disk, log.written()?, schedule, self.host.rate.total()).ok()
+        SnapshotThread::start(vm, outgoing, disk, log, schedule, self.host.rate.total())
     }
 
     /// Slows the guest if its log is short of room on the storage nodes.

@@ -11,17 +11,14 @@ impl Driver<'_> {
     /// Sets when awaited entries gather.
     pub(super) fn gather(&self) {
         let has_horizons = self.protocol.phase() == Phase::Protected && !self.host.takes_checkpoints();
+        let released = self.role.coordinator.release_limit(self.protocol.acked());
+        let stored = self.role.coordinator.output_limit(self.host.stored());
         let gathering = match has_horizons {
             false => Gathering::Never,
-            true if self.released() < self.role.awaited_end => Gathering::Always,
+            true if released < self.role.awaited_end.max(self.role.early_end) => Gathering::Always,
+            true if stored < self.role.awaited_end => Gathering::UnlessEarly,
             true => Gathering::IfFrequent,
         };
         self.role.recording.outgoing.set_gathering(gathering);
-    }
-
-    /// Outputs of entries below this number wait neither for the backup nor for the nodes.
-    fn released(&self) -> u64 {
-        let coordinator = &self.role.coordinator;
-        coordinator.release_limit(self.protocol.acked()).min(coordinator.output_limit(self.host.stored()))
     }
 }

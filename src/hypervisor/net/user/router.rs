@@ -24,6 +24,7 @@ use super::entry::neighbour::Tunnels;
 use super::membership::{MEMBERS, Member, Neighbours};
 use super::packet::Ip;
 use super::switch::{News, Plug};
+use crate::net::early::Stamp;
 use crate::net::port::Port;
 
 /// How often the router looks whether the tunnels of a neighbour that has ended are closed.
@@ -69,7 +70,8 @@ impl Router {
         for member in neighbours.iter() {
             let address = member.membership.address;
             if !self.tunnels.contains_key(&address) && self.port.switch.has_sent_to(address) {
-                self.tunnels.insert(address, Tunnels::start(&self.vm, self.address, member, self.arrivals.clone())?);
+                let (early, arrivals) = (self.port.early.clone(), self.arrivals.clone());
+                self.tunnels.insert(address, Tunnels::start(&self.vm, self.address, member, early, arrivals)?);
             }
         }
         Ok(())
@@ -93,7 +95,7 @@ impl Router {
         }
     }
 
-    fn forward(&mut self, packets: &Packets) -> io::Result<()> {
+    fn forward(&mut self, packets: &Packets, stamps: &BTreeMap<Ipv4Addr, Stamp>) -> io::Result<()> {
         let mut batches = BTreeMap::<_, Packets>::new();
         for packet in packets.iter() {
             if let Some(ip) = Ip::of(packet).filter(|ip| ip.from == self.address) {
@@ -107,7 +109,7 @@ impl Router {
             if !self.is_reachable(to) {
                 self.advisor.answer(&batch, self.is_gone(to));
             }
-            self.tunnels.get(&to).into_iter().next().inspect(|tunnels| tunnels.send(batch));
+            self.tunnels.get(&to).into_iter().next().inspect(|tunnels| tunnels.send(batch, stamps.get(&to).copied()));
         }
         Ok(())
     }
@@ -151,12 +153,15 @@ pub(super) async fn run(
             () = &mut following => following = task::any(std::future::pending()),
             _ = neighbours.changed() => router.follow()?,
             () = port.switch.has_new_partner.notified() => router.follow()?,
-            Some(neighbour) = arrived.recv() => router.advisor.check(neighbour),
+            Some(neighbour) = arrived.recv() => {
+                port.early.doubt();
+                router.advisor.check(neighbour);
+            }
             _ = ticks.tick(), if !router.ending.is_empty() => router.report_ends(),
             // The first packets wait in the switch until their receivers are known.
             news = plug.next(&mut states), if port.switch.neighbours.borrow().is_some() => match news {
                 News::Packets(packets) => {
-                    router.forward(&packets)?;
+                    router.forward(&packets, &plug.stamps())?;
                     tokio::task::yield_now().await;
                 }
                 // Advice may have been lost with the previous host, and this one may not know the idle connections.

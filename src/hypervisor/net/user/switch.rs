@@ -23,6 +23,7 @@ use super::packet::{self, Flow, Ip, SWITCH_MAC};
 use super::peer::KEEP_IDLE_S;
 use super::{GATEWAY, GUEST, is_entry};
 use crate::net::NetError;
+use crate::net::early::{Recipient, Stamp};
 use crate::net::port::{Port, lock};
 use crate::net::received::Received;
 
@@ -50,6 +51,8 @@ pub struct State {
     pub lacks_route: bool,
     /// The console port of the other host.
     pub peer: Option<String>,
+    /// `None`: it takes no early packets.
+    pub recipient: Option<Recipient>,
 }
 
 /// A time in which the guest runs on a host.
@@ -67,6 +70,16 @@ struct Queue {
     packets: Received,
     /// Packets were taken, and the next ones were not asked for yet.
     is_busy: bool,
+    /// The newest stamp for each neighbour that has early packets here. It covers the earlier ones too.
+    stamps: BTreeMap<Ipv4Addr, Stamp>,
+}
+
+impl Queue {
+    fn stamp(&mut self, to: Ipv4Addr, stamp: Stamp) {
+        if self.stamps.insert(to, stamp).is_some_and(|before| before.position.writer != stamp.position.writer) {
+            self.packets.clear();
+        }
+    }
 }
 
 /// The switch's side of a [`Plug`].
@@ -196,6 +209,10 @@ impl Switch {
         self.state.borrow().peer.clone()
     }
 
+    pub fn set_recipient(&self, recipient: Option<Recipient>) {
+        self.change(|state| state.recipient = recipient);
+    }
+
     pub fn set_generation(&self, generation: u64) {
         lock(&self.inner).generation = generation;
     }
@@ -265,8 +282,9 @@ impl Switch {
         }
     }
 
-    /// Takes packets that have passed the output gate. Returns those that it has taken, and those for the link.
-    pub fn divert(&self, packets: Packets) -> (Packets, Packets) {
+    /// Takes packets that have passed the output gate. Returns those that it has taken, and those for the link. Early
+    /// ones have a `stamp`.
+    pub(in crate::net) fn divert(&self, packets: Packets, stamp: Option<Stamp>) -> (Packets, Packets) {
         let mut inner = lock(&self.inner);
         if self.is_unused(&inner) {
             return (Packets::new(), packets);
@@ -290,8 +308,13 @@ impl Switch {
         }
         for (to, mut batch) in batches {
             if let Some(jack) = inner.jacks.get(&to).and_then(|jacks| jacks.last()) {
+                let mut queue = lock(&jack.queue);
+                if let Some((stamp, ip)) = stamp.and_then(|stamp| Some((stamp, Ip::of(batch.get(0)?)?))) {
+                    queue.stamp(ip.to, stamp);
+                }
                 // A slow entry loses packets, and delays no other.
-                lock(&jack.queue).packets.append(&mut batch, |_| ());
+                queue.packets.append(&mut batch, |_| ());
+                drop(queue);
                 jack.has_packets.notify_one();
             }
         }
@@ -326,10 +349,14 @@ impl Switch {
         batch
     }
 
+    fn is_neighbour(&self, address: Ipv4Addr, token: u64) -> bool {
+        let neighbours = self.neighbours.borrow();
+        neighbours.as_ref().and_then(|all| all.get(address)).is_some_and(|it| membership::token(&it.vm) == token)
+    }
+
     /// Passes on the packets that come from the member with this address and token, if that is a neighbour.
     async fn send_from_member(&self, port: &Port, packets: &Packets, from: Ipv4Addr, token: u64) {
-        let neighbours = self.neighbours.borrow().clone().unwrap_or_default();
-        if neighbours.get(from).is_some_and(|member| membership::token(&member.vm) == token) {
+        if self.is_neighbour(from, token) {
             let own = self.state.borrow().address;
             self.send(port, packets, |packet| Ip::of(packet).is_some_and(|ip| (ip.from, Some(ip.to)) == (from, own)))
                 .await;
@@ -470,6 +497,17 @@ impl Plug {
                 () = self.jack.has_packets.notified() => {}
             }
         }
+    }
+
+    /// The stamps for the packets that [`next`](Self::next) has just returned, by their addresses.
+    pub(super) fn stamps(&self) -> BTreeMap<Ipv4Addr, Stamp> {
+        let mut queue = lock(&self.jack.queue);
+        if queue.packets.is_empty() { std::mem::take(&mut queue.stamps) } else { queue.stamps.clone() }
+    }
+
+    /// Whether this is the tunnel of a neighbour's router.
+    pub(super) fn is_neighbours(&self) -> bool {
+        self.port.switch.is_neighbour(self.address, self.jack.token)
     }
 
     /// Sends packets to the guest, if it runs here. Waits while it has too many.

@@ -9,6 +9,8 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bincode::{Decode, Encode};
+use lockstep_machine::log::entry::LogPosition;
 use lockstep_machine::log::frame::{self, FrameKind};
 use lockstep_machine::machine::packets::Packets;
 use lockstep_transport::timer::Pulse;
@@ -25,6 +27,7 @@ use super::membership::is_member;
 use super::switch::{News, Plug, State};
 use crate::console_port::DialError;
 use crate::console_port::wire::{ClientMessage, Command, Reader, Refusal, ServerMessage, WireError};
+use crate::net::early::{Inbound, Stamp};
 use crate::net::forwarded;
 use crate::net::port::Port;
 
@@ -91,6 +94,22 @@ pub(super) enum Message {
     Packets(Packets),
     /// The host repeats the entry's newest number, after the packets that it had by then.
     Heartbeat(u64),
+    /// From a router, to a host that has announced a recipient: [early packets](crate::net::early).
+    Early(Stamp, Packets),
+    /// From that host: its outputs wait for this position.
+    Flush(LogPosition),
+    /// From the router: this position is durable.
+    Durable(LogPosition),
+}
+
+fn encode(value: &impl Encode) -> io::Result<Vec<u8>> {
+    bincode::encode_to_vec(value, bincode::config::standard()).map_err(io::Error::other)
+}
+
+/// Decodes the front of a payload, and returns the rest too. A later version may append fields.
+fn decode<T: Decode<()>>(kind: FrameKind, payload: &[u8]) -> Result<(T, &[u8]), WireError> {
+    let decoded = bincode::decode_from_slice(payload, bincode::config::standard().with_limit::<STATE_BYTES>());
+    decoded.map(|(value, length)| (value, &payload[length..])).map_err(|source| WireError::Payload { kind, source })
 }
 
 impl Message {
@@ -103,12 +122,14 @@ impl Message {
             Message::Accepted(is_taken) => (FrameKind::Ack, 0, u32::from(*is_taken), Vec::new()),
             Message::Relay => (FrameKind::Control, 0, 0, Vec::new()),
             Message::Taken => (FrameKind::Refuse, 0, 0, Vec::new()),
-            Message::State(state) => {
-                let payload = bincode::encode_to_vec(state, bincode::config::standard()).map_err(io::Error::other)?;
-                (FrameKind::Attached, 0, 0, payload)
-            }
+            Message::State(state) => (FrameKind::Attached, 0, 0, encode(state)?),
             Message::Packets(packets) => (FrameKind::Forwarded, 0, 0, forwarded::encode(packets)),
             Message::Heartbeat(number) => (FrameKind::Heartbeat, *number, 0, Vec::new()),
+            Message::Early(stamp, packets) => {
+                (FrameKind::Entries, 0, 0, [encode(stamp)?, forwarded::encode(packets)].concat())
+            }
+            Message::Flush(position) => (FrameKind::StatusRequest, 0, 0, encode(position)?),
+            Message::Durable(position) => (FrameKind::Status, 0, 0, encode(position)?),
         };
         let mut bytes = Vec::new();
         frame::encode(kind, number, count, &payload, &mut bytes).map_err(io::Error::other)?;
@@ -129,14 +150,16 @@ impl Message {
             FrameKind::Ack => Message::Accepted(frame.count != 0),
             FrameKind::Control => Message::Relay,
             FrameKind::Refuse => Message::Taken,
-            // A later version may append fields.
-            kind @ FrameKind::Attached => {
-                let config = bincode::config::standard().with_limit::<STATE_BYTES>();
-                let decoded = bincode::decode_from_slice(frame.payload, config);
-                Message::State(decoded.map_err(|source| WireError::Payload { kind, source })?.0)
-            }
+            // The zero stands for the recipient, which release 0.8 does not send.
+            kind @ FrameKind::Attached => Message::State(decode(kind, &[frame.payload, &[0]].concat())?.0),
             FrameKind::Forwarded => Message::Packets(forwarded::decode(frame.payload)),
             FrameKind::Heartbeat => Message::Heartbeat(frame.number),
+            kind @ FrameKind::Entries => {
+                let (stamp, packets) = decode(kind, frame.payload)?;
+                Message::Early(stamp, forwarded::decode(packets))
+            }
+            kind @ FrameKind::StatusRequest => Message::Flush(decode(kind, frame.payload)?.0),
+            kind @ FrameKind::Status => Message::Durable(decode(kind, frame.payload)?.0),
             other => return Err(WireError::Kind(other).into()),
         })
     }
@@ -249,23 +272,27 @@ async fn exchange(
 ) -> Result<(), DialError> {
     let Some(plug) = plug.map(Arc::new) else { return Ok(Message::Taken.write(&mut writer).await?) };
     let inlet = offer_mailbox(&plug, invitation, &mut reader, &mut writer).await?;
-    let (heard, mut number) = watch::channel(0);
+    let ((heard, mut number), inbound) = (watch::channel(0), Inbound::new(plug.port.early.clone()));
     let reading = async {
         let mut turn_bytes = 0;
         loop {
             let message = Message::read(&mut reader).await;
             inlet.iter().for_each(|inlet| inlet.collect());
             match message? {
-                Message::Packets(packets) => {
+                Message::Early(stamp, _) if !(plug.is_neighbours() && inbound.admit(stamp)) => {}
+                Message::Packets(packets) | Message::Early(_, packets) => {
                     plug.send(&packets).await;
                     turn_bytes += packets.bytes().len();
                 }
                 Message::Heartbeat(new) => _ = heard.send_if_modified(|old| std::mem::replace(old, new) != new),
+                Message::Durable(position) if plug.is_neighbours() => inbound.on_report(position),
+                Message::Durable(_) => {}
                 Message::Relay
                 | Message::Hello { .. }
                 | Message::Offer
                 | Message::Accepted(_)
                 | Message::Taken
+                | Message::Flush(_)
                 | Message::State(_) => return Err(DialError::NotLockstep),
             }
             inlet.iter().for_each(|inlet| inlet.mailbox.guests().note_handled());
@@ -279,6 +306,7 @@ async fn exchange(
     };
     let writing = async {
         let (mut states, mut pulse, mut sent) = (plug.states(), Pulse::default(), 0);
+        let mut requests = inbound.requests();
         loop {
             let message = tokio::select! {
                 biased;
@@ -286,6 +314,7 @@ async fn exchange(
                     News::State(state) => Message::State(state),
                     News::Packets(packets) => Message::Packets(packets),
                 },
+                position = inbound.next_request(&mut requests) => Message::Flush(position),
                 _ = number.changed() => Message::Heartbeat(*number.borrow()),
                 () = pulse.tick(HEARTBEAT) => Message::Heartbeat(*number.borrow()),
             };

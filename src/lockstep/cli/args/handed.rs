@@ -17,11 +17,19 @@ pub(in crate::cli) struct HandedArgs {
     /// Some of them run the previous release.
     #[arg(long, hide = true)]
     older_hosts: bool,
+    /// All of them can restore a VM that exchanges early packets.
+    #[arg(long, hide = true)]
+    early_packets: bool,
 }
 
 impl HandedArgs {
     pub fn settings(&self, pair: PairSettings) -> ReplicaSettings {
-        ReplicaSettings { pair, has_mixed_hosts: self.mixed_hosts, has_older_restorer: self.older_hosts }
+        ReplicaSettings {
+            pair,
+            has_mixed_hosts: self.mixed_hosts,
+            has_older_restorer: self.older_hosts,
+            allows_early_packets: self.early_packets,
+        }
     }
 
     /// The launch of the agent, or else that of the options.

@@ -52,6 +52,11 @@ pub fn entry_json(number: u64, entry: &Entry) -> Value {
         Body::Packets(packets) => json!({
             "packets": packets.iter().map(hex_string).collect::<Vec<_>>(),
         }),
+        Body::Dependency(position) => json!({
+            "log": hex(position.writer.log),
+            "generation": position.writer.generation,
+            "on_entry": position.entry,
+        }),
         Body::Sent { packets, bytes, check } => {
             json!({ "packets": packets, "bytes": bytes, "check": format!("{check:08x}") })
         }

@@ -41,6 +41,7 @@ impl<W: io::Write> Extract<W> {
             Body::Answer(_)
             | Body::Tick
             | Body::Preemption(_)
+            | Body::Dependency(_)
             | Body::Console(_)
             | Body::Output { .. }
             | Body::Sent { .. }

@@ -98,6 +98,7 @@ pub enum Field {
     Registers,
     Pages,
     Preemption,
+    Dependency,
 }
 
 impl std::fmt::Display for Field {
@@ -117,6 +118,7 @@ impl std::fmt::Display for Field {
             Field::Registers => "the register mask of a digest",
             Field::Pages => "the page list of a digest",
             Field::Preemption => "the state of a preempted guest",
+            Field::Dependency => "the position of a dependency",
         })
     }
 }

@@ -81,7 +81,7 @@ impl Shared {
 
     fn flush(&self, vm: Ipv4Addr, batch: Packets) {
         if let Some(tunnels) = self.tunnels.get(&vm).filter(|_| !batch.is_empty()) {
-            tunnels.send(batch);
+            tunnels.send(batch, None);
         }
     }
 

@@ -20,6 +20,7 @@ use super::Hosts;
 use super::route::{Heard, Identity, Route};
 use crate::console_port::DialError;
 use crate::console_port::wire::Reader;
+use crate::net::early::Outbound;
 use crate::net::port::Port;
 use crate::net::user::mailbox::Mailbox;
 use crate::net::user::mailbox::handover::Reception;
@@ -250,9 +251,13 @@ fn handle(host: &str, identity: Identity, message: Message, route: &watch::Sende
             change(route, |route| route.yield_address(identity))?;
             return Err(TunnelError::Taken);
         }
-        Message::Relay | Message::Hello { .. } | Message::Offer | Message::Accepted(_) => {
-            return Err(DialError::NotLockstep.into());
-        }
+        Message::Flush(position) => route.borrow().outbox.iter().for_each(|outbox| outbox.early.request(position)),
+        Message::Relay
+        | Message::Hello { .. }
+        | Message::Offer
+        | Message::Accepted(_)
+        | Message::Early(..)
+        | Message::Durable(_) => return Err(DialError::NotLockstep.into()),
     }
     Ok(())
 }
@@ -265,27 +270,35 @@ async fn write(
     mut route: watch::Receiver<Route>,
 ) -> Result<Infallible, TunnelError> {
     let (mut told, mut pulse, mut sent) = (0, Pulse::default(), 0);
+    let early = route.borrow().outbox.as_ref().map(|outbox| outbox.early.clone()).unwrap_or_default();
+    let mut outbound = Outbound::default();
     loop {
-        let (source, barrier) = {
+        let (source, recipient, barrier) = {
             let route = route.borrow_and_update();
             if route.identity != identity {
                 return Err(TunnelError::Taken);
             }
-            ((route.host() == Some(host)).then(|| (route.peer.clone(), route.outbox.clone())), route.barrier)
+            let source = (route.host() == Some(host)).then(|| (route.peer.clone(), route.outbox.clone()));
+            (source, route.recipient().map(|recipient| recipient.writer), route.barrier)
         };
         let output = async {
             match &source {
-                Some((Some(peer), _)) => peer.output().await,
-                Some((None, Some(outbox))) => outbox.next().await,
+                Some((Some(peer), _)) => (peer.output().await, None),
+                Some((None, Some(outbox))) => outbox.next(recipient).await,
                 Some((None, None)) | None => std::future::pending().await,
             }
         };
         let message = tokio::select! {
             biased;
             _ = route.changed() => continue,
-            packets = output => match mailbox {
-                Some(mailbox) if mailbox.post_to_guest(&packets, sent) => continue,
-                Some(_) | None => Message::Packets(packets),
+            position = outbound.next_report(&early) => Message::Durable(position),
+            (packets, stamp) = output => match (stamp, mailbox) {
+                (Some(stamp), _) => {
+                    outbound.on_sent(stamp);
+                    Message::Early(stamp, packets)
+                }
+                (None, Some(mailbox)) if mailbox.post_to_guest(&packets, sent) => continue,
+                (None, Some(_) | None) => Message::Packets(packets),
             },
             () = sleep(Duration::ZERO), if told != barrier => {
                 told = barrier;

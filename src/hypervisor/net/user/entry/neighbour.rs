@@ -14,11 +14,13 @@ use tokio::time::timeout;
 use super::outbox::Outbox;
 use super::route::{Identity, Inbox, Route};
 use super::{BARRIER_TIME, Hosts, barrier, hosts};
+use crate::net::early::{Early, Stamp};
 use crate::net::user::docker_link::Block;
 use crate::net::user::membership::{self, Member};
 
 pub struct Tunnels {
     vm: String,
+    address: Ipv4Addr,
     consoles: watch::Sender<Vec<String>>,
     outbox: Arc<Outbox>,
     route: watch::Sender<Route>,
@@ -32,39 +34,45 @@ impl Tunnels {
         vm: &str,
         address: Ipv4Addr,
         neighbour: &Member,
+        early: Arc<Early>,
         arrivals: mpsc::UnboundedSender<Ipv4Addr>,
     ) -> io::Result<Self> {
-        Self::open(Identity { address, token: membership::token(vm) }, neighbour, None, arrivals)
+        Self::open(Identity { address, token: membership::token(vm) }, neighbour, None, early, arrivals)
     }
 
     /// Starts to follow `vm`, for the containers of this block.
     pub fn of_carrier(block: Block, vm: &Member, inbox: Inbox) -> io::Result<Self> {
         // With the same token, the next carrier replaces this one at once.
-        Self::open(Identity { address: block.base(), token: 0 }, vm, Some(inbox), mpsc::unbounded_channel().0)
+        let identity = Identity { address: block.base(), token: 0 };
+        Self::open(identity, vm, Some(inbox), Arc::default(), mpsc::unbounded_channel().0)
     }
 
     fn open(
         identity: Identity,
         neighbour: &Member,
         inbox: Option<Inbox>,
+        early: Arc<Early>,
         arrivals: mpsc::UnboundedSender<Ipv4Addr>,
     ) -> io::Result<Self> {
-        let (outbox, mut route) = (Arc::new(Outbox::default()), Route::new()?);
+        let (outbox, mut route) = (Arc::new(Outbox::new(early.clone())), Route::new()?);
         (route.identity, route.outbox, route.inbox) = (identity, Some(outbox.clone()), inbox);
         let (route, (consoles, addresses)) = (watch::Sender::new(route), watch::channel(neighbour.consoles.clone()));
         let hosts = Hosts::Consoles { addresses, vm: Some(neighbour.vm.clone()) };
         let (mut changes, found) = (route.subscribe(), neighbour.membership.address);
         let reporting = async move {
             let mut seen = 0;
-            while let Ok(now) = changes.wait_for(|route| route.arrivals != seen).await.map(|route| route.arrivals) {
-                seen = now;
-                // This fails only if no router listens.
-                let _ = arrivals.send(found);
+            while changes.changed().await.is_ok() {
+                let route = changes.borrow_and_update();
+                early.set_neighbour(found, route.recipient());
+                if std::mem::replace(&mut seen, route.arrivals) != seen {
+                    // This fails only if no router listens.
+                    let _ = arrivals.send(found);
+                }
             }
         };
         let following = hosts::follow(hosts, route.clone());
         let following = task::spawn(async { _ = tokio::join!(following, reporting) });
-        Ok(Tunnels { vm: neighbour.vm.clone(), consoles, outbox, route, following })
+        Ok(Tunnels { vm: neighbour.vm.clone(), address: found, consoles, outbox, route, following })
     }
 
     /// Takes the newest hosts of the neighbour. `false`: its address belongs to another VM now.
@@ -86,8 +94,9 @@ impl Tunnels {
             .then(|| route.trouble().filter(|why| !why.is_empty()).unwrap_or("no host that runs it answers".into()))
     }
 
-    pub fn send(&self, packets: Packets) {
-        self.outbox.push(packets);
+    /// Early packets have a `stamp`.
+    pub fn send(&self, packets: Packets, stamp: Option<Stamp>) {
+        self.outbox.push(packets, stamp);
     }
 
     /// Waits for a limited time until the neighbour's host has all packets.
@@ -102,5 +111,6 @@ impl Tunnels {
 impl Drop for Tunnels {
     fn drop(&mut self) {
         self.following.abort();
+        self.outbox.early.set_neighbour(self.address, None);
     }
 }

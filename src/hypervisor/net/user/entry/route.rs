@@ -8,6 +8,7 @@ use std::sync::Arc;
 use lockstep_machine::machine::packets::Packets;
 
 use super::outbox::Outbox;
+use crate::net::early::Recipient;
 use crate::net::user::ENTRIES;
 use crate::net::user::peer::Peer;
 use crate::net::user::switch::{Live, State};
@@ -90,6 +91,11 @@ impl Route {
     /// The host that gets the packets.
     pub fn host(&self) -> Option<&str> {
         self.current.as_ref().map(|(host, _)| host.as_str())
+    }
+
+    /// What that host has announced for early packets.
+    pub fn recipient(&self) -> Option<Recipient> {
+        self.states().find(|(host, _)| self.host() == Some(host))?.1.recipient
     }
 
     pub fn has_passed_barrier(&self) -> bool {
