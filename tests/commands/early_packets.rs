@@ -29,9 +29,6 @@ volumes:
 
 const VMS: [&str; 2] = ["chain-front", "chain-back"];
 
-/// What a restore says when it cuts off an orphan's entries.
-const GOES_BACK: &str = "going back to before the last packets of a neighbour";
-
 fn cluster() -> Computers {
     let registry = Registry::start();
     let layer =
@@ -101,9 +98,22 @@ fn plan(rounds: u64) -> (u64, Random) {
     (count_from("LOCKSTEP_ROUNDS", rounds), Random::new(seed))
 }
 
-/// How many messages of the hosts have this text.
+/// How many messages of the replicas have this text. A power failure loses the newest ones.
 fn count_messages(computers: &Computers, text: &str) -> usize {
-    computers.run("you", "cat /mnt/[abc].log").matches(text).count()
+    let messages = HOSTS.map(|host| computers.run(host, "cat /var/lib/lockstep/cluster/agent/chain-*.log || true"));
+    messages.concat().matches(text).count()
+}
+
+/// How many restores have gone back since the last call.
+fn take_cuts(computers: &Computers) -> usize {
+    let cuts = count_messages(computers, "going back to before the last packets of a neighbour");
+    for host in HOSTS {
+        computers.run(
+            host,
+            "cd /var/lib/lockstep/cluster/agent; find -name 'chain-*.log' -exec truncate -s 0 {} +; sync -f .",
+        );
+    }
+    cuts
 }
 
 /// Sends a signal to the processes with this command on all hosts at once.
@@ -127,7 +137,7 @@ fn boot(computers: &Computers, hosts: &[&str]) {
 #[test]
 fn the_connection_between_two_vms_survives_power_failures() {
     let ((rounds, mut random), computers) = (plan(6), &cluster());
-    let client = Client::start(computers);
+    let (client, mut cuts) = (Client::start(computers), 0);
     for round in 0..rounds {
         client.is_protected(computers, &mut random);
         computers.crash_together(&HOSTS);
@@ -138,14 +148,15 @@ fn the_connection_between_two_vms_survives_power_failures() {
         boot(computers, first);
         client.goes_on(computers);
         boot(computers, later);
+        cuts += take_cuts(computers);
     }
-    println!("{rounds} power failures, {} restores went back", count_messages(computers, GOES_BACK));
+    println!("{rounds} power failures, {cuts} restores went back");
 }
 
 #[test]
 fn it_survives_failovers_switches_and_the_loss_of_both_replicas() {
     let ((rounds, mut random), computers) = (plan(8), &cluster());
-    let client = Client::start(computers);
+    let (client, mut cuts) = (Client::start(computers), 0);
     for round in 0..rounds {
         client.is_protected(computers, &mut random);
         let (vm, host) = (VMS[(round / 4 % 2) as usize], HOSTS[random.below(3) as usize]);
@@ -160,8 +171,11 @@ fn it_survives_failovers_switches_and_the_loss_of_both_replicas() {
         }
         client.goes_on(computers);
         boot(computers, &[host]);
+        let new = take_cuts(computers);
+        assert!(new == 0 || matches!(round % 4, 0 | 3), "one failure has made an orphan in round {round}");
+        cuts += new;
     }
-    assert!(count_messages(computers, GOES_BACK) > 0, "no packet has left early");
+    assert!(cuts > 0, "no packet has left early");
 }
 
 #[test]

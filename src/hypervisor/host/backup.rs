@@ -117,8 +117,8 @@ pub(super) struct BackupRole {
     skip_bytes: usize,
     /// The recovered batch that waits for the fate of a dependency.
     undecided: Option<recovery::Recovered>,
-    /// The fates that are known.
-    fates: BTreeMap<WriterId, Fate>,
+    /// What [`News::Decided`] has said.
+    fates: BTreeMap<WriterId, Option<Fate>>,
     takeover: Takeover,
     /// The entry that the guest is running towards, and since when.
     goal: Option<(u64, Instant)>,
@@ -271,7 +271,9 @@ impl<'a> Driver<'a> {
     /// A guest whose end is in the log does not go live any more. This host still sends its last outputs.
     fn take_over_ended(&mut self) {
         let has_ended = self.host.guest.as_ref().is_some_and(|guest| guest.ended.is_some());
-        if has_ended && std::mem::take(&mut self.role.may_go_live) {
+        // An orphan's end is not final.
+        let is_resolved = self.host.machine_log.as_ref().is_none_or(HostLog::is_resolved);
+        if has_ended && is_resolved && std::mem::take(&mut self.role.may_go_live) {
             let entries = self.role.stream.decoder().entries();
             self.inputs.push_back(Input::WentLive { entries });
         }

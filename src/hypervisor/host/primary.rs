@@ -363,7 +363,8 @@ impl RoleDriver for Driver<'_> {
                 }
                 match (&mut self.host.machine_log, self.host.new_log, &self.role.unstarted) {
                     (Some(log), Some(new), Some(machine)) => {
-                        log.begin(new, machine.boot().as_ref().clone(), self.protocol.common().generation);
+                        let (boot, network) = (machine.boot().as_ref().clone(), self.host.backends.network.clone());
+                        log.begin(new, boot, self.protocol.common().generation, network);
                     }
                     (None, ..) | (_, None, _) | (.., None) => self.start_guest()?,
                 }

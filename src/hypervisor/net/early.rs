@@ -7,7 +7,7 @@
 //!  writer: set_durable ──► Outbound ─────────────────── durable ─► Inbound ─► the outputs may leave
 //! ```
 //!
-//! Whatever these messages leave open goes to the machine log's resolver, as a [doubt](Early::next_doubts).
+//! Whatever these messages leave open goes to the machine log's resolver, as a *doubt*.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -30,6 +30,8 @@ pub struct Recipient {
     pub writer: WriterId,
     /// The fingerprint of that log's nodes. A sender needs the same ones, so that it is not without storage alone.
     pub nodes: u64,
+    /// The time-out of its pair. It gives a sender only a little longer to fail over.
+    pub timeout: Duration,
 }
 
 /// Goes with early packets.
@@ -223,8 +225,9 @@ impl Early {
         let state = self.state();
         let (sender, recipient) = (state.sender?, state.neighbours.get(&to()?)?);
         // A guest may send to its own address.
-        let is_neighbour = sender.nodes == recipient.nodes && sender.writer.log != recipient.writer.log;
-        Some(recipient.writer).filter(|writer| is_neighbour && state.dependencies.allows_early_packet(*writer))
+        let is_other = sender.writer.log != recipient.writer.log;
+        let suits = is_other && sender.nodes == recipient.nodes && sender.timeout <= recipient.timeout;
+        Some(recipient.writer).filter(|writer| suits && state.dependencies.allows_early_packet(*writer))
     }
 
     /// The stamp for early packets of this entry.
@@ -341,8 +344,9 @@ mod tests {
     fn vm(log: u64) -> (Arc<Early>, Recipient) {
         let (early, writer) = (Arc::new(Early::default()), WriterId { log, generation: 1 });
         early.set_writer(Some((writer, 10)));
-        early.set_sender(Some(Recipient { writer, nodes: 7 }));
-        (early, Recipient { writer, nodes: 7 })
+        let recipient = Recipient { writer, nodes: 7, timeout: Duration::from_secs(1) };
+        early.set_sender(Some(recipient));
+        (early, recipient)
     }
 
     #[test]
@@ -352,7 +356,8 @@ mod tests {
             web.set_neighbour(ADDRESS, announced);
             web.recipient_of(|| Some(ADDRESS))
         };
-        assert_eq!([None, Some(Recipient { nodes: 8, ..db }), Some(db)].map(recipient), [None, None, Some(db.writer)]);
+        let (apart, impatient) = (Recipient { nodes: 8, ..db }, Recipient { timeout: Duration::ZERO, ..db });
+        assert_eq!([None, Some(apart), Some(impatient), Some(db)].map(recipient), [None, None, None, Some(db.writer)]);
         let (inbound, stamp) = (Inbound::new(web.clone()), cache.stamp(4, web.progress().writer.unwrap()).unwrap());
         assert!(inbound.admit(stamp));
         assert_eq!((recipient(Some(db)), web.progress().resolved_below), (None, 10));

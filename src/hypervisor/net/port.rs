@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use lockstep_machine::log::entry::{LogPosition, WriterId};
-use lockstep_machine::machine::packets::{Offloads, Packets};
+use lockstep_machine::machine::packets::{HEADER, Offloads, Packets};
 use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_machine::os::host_events::HostEvents;
@@ -39,7 +39,7 @@ use super::spec::Backend;
 use super::tap::TapError;
 use super::user::docker;
 use super::user::inlet::Inlets;
-use super::user::packet::Ip;
+use super::user::packet::{Ip, SWITCH_MAC};
 use super::user::publish::Listener;
 use super::user::router::Directory;
 use super::user::service::Service;
@@ -252,6 +252,11 @@ impl Port {
     /// Tells tunnels the console port of the other host.
     pub(crate) fn set_peer(&self, console: Option<&str>) {
         self.switch.set_peer(console);
+    }
+
+    /// The VMs to which the guest is likely to send most.
+    pub(crate) async fn closest_neighbours(&self) -> Vec<String> {
+        self.switch.closest_neighbours().await
     }
 
     /// Tells the neighbours whether the VM takes early packets.
@@ -550,7 +555,8 @@ impl Network for Port {
 
     fn early_recipient(&self, packets: &Packets) -> Option<WriterId> {
         self.early.recipient_of(|| {
-            let mut addresses = packets.iter().map(|packet| Ip::of(packet).map(|ip| ip.to));
+            let is_switched = |packet: &[u8]| self.lan.get().is_none() || packet[HEADER..].starts_with(&SWITCH_MAC);
+            let mut addresses = packets.iter().map(|packet| Some(Ip::of(packet).filter(|_| is_switched(packet))?.to));
             let first = addresses.next()?;
             first.filter(|_| addresses.all(|other| other == first))
         })

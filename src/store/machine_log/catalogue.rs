@@ -17,6 +17,17 @@ use tokio::time::timeout;
 /// How long a node may take to say whether it can keep a log.
 pub(super) const ANSWER_TIME: Duration = Duration::from_secs(2);
 
+/// The log for a machine that boots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NewLog {
+    /// An entry is durable when so many nodes have it.
+    pub write_quorum: usize,
+    /// How many nodes keep the log.
+    pub nodes: usize,
+    /// The number of an earlier log of this machine, which is deleted with its snapshots. `None`: there must be none.
+    pub replaces: Option<u64>,
+}
+
 /// Why a log cannot begin.
 #[derive(Debug, thiserror::Error)]
 pub enum CreateError {
@@ -118,19 +129,18 @@ impl LogAccess {
         Some(Self::of_store(known, log, settings))
     }
 
-    /// Begins a new, empty log for a virtual machine, on `nodes` nodes of the store. `write_quorum` of them must store
-    /// an entry before it is durable. The nodes are at as many sites as possible. No host of a generation before
-    /// `generation` can recover it.
+    /// Begins a new, empty log for a virtual machine. No host of a generation before `generation` can recover it.
     ///
-    /// The log `replaces` the one with this number, which is deleted with its snapshots. `None`: there must be none.
+    /// It takes the nodes of one of the `neighbours` if they suit it, because only such VMs exchange early packets.
+    /// Otherwise its nodes are at as many sites as possible.
+    ///
     /// Only a first log needs all its nodes at once: one lost host must not keep a machine from booting again.
     pub async fn create(
         known: &Known,
         vm: &str,
         generation: u64,
-        write_quorum: usize,
-        nodes: usize,
-        replaces: Option<u64>,
+        NewLog { write_quorum, nodes, replaces }: NewLog,
+        neighbours: &[String],
         settings: Settings,
     ) -> Result<LogAccess, CreateError> {
         known.renew().await?;
@@ -141,15 +151,21 @@ impl LogAccess {
             let (usable, all) = (usable.len(), newest.catalogue.nodes.len());
             return Err(CreateError::TooFew { usable, nodes: all, wanted: nodes, problems });
         }
-        let members = choose(Vec::new(), usable, |node| logs(&newest.catalogue, node), nodes);
+        let members = choose(Vec::new(), usable.clone(), |node| logs(&newest.catalogue, node), nodes);
         let all = newest.catalogue.nodes.values().map(|node| Member { node: node.log_node, site: node.site.clone() });
         let absent = all.filter(|other| members.iter().all(|member| member.node != other.node)).collect();
         let members = choose(members, absent, |node| logs(&newest.catalogue, node), nodes);
-        let first = Configuration::begun_by(generation, Replicas::new(members, write_quorum)?);
-        let name = vm.to_owned();
+        let (chosen, name, neighbours) = (Replicas::new(members, write_quorum)?, vm.to_owned(), neighbours.to_vec());
         let begin = known.change(move |new| {
+            // Here, because neighbours often boot at the same time.
+            let shared = neighbours.iter().find_map(|vm| {
+                let replicas = &new.catalogue.logs.get(vm)?.configuration.replicas;
+                let suits = (replicas.members().len(), replicas.write_quorum()) == (nodes, write_quorum);
+                (suits && replicas.members().iter().all(|member| usable.contains(member))).then(|| replicas.clone())
+            });
+            let first = Configuration::begun_by(generation, shared.unwrap_or_else(|| chosen.clone()));
             let found = new.catalogue.logs.get(&name).map(|log| log.number);
-            Ok(if found == replaces { Ok(new.catalogue.begin_log(&name, first.clone())) } else { Err(found) })
+            Ok(if found == replaces { Ok(new.catalogue.begin_log(&name, first)) } else { Err(found) })
         });
         match begin.await? {
             Ok(log) => Ok(Self::of_store(known, log, settings)),

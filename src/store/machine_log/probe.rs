@@ -1,5 +1,6 @@
 //! Finds out how much of a log is durable, without its writer. Nodes forget that when they restart, and learn it only
-//! with the next entries. So a probe asks them what they have, by a seal with the writer's own token, which stops nobody.
+//! with the next entries. So a probe asks them what they have, by a seal with the writer's own token. That
+//! stops no writer, but a [repair](super::repair) has to begin again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

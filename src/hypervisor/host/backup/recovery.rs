@@ -46,8 +46,11 @@ impl Driver<'_> {
             News::Ready(log) => self.on_log_ready(log),
             News::Fenced(fenced) => self.feed(Input::Fenced { newer: fenced.newer }),
             News::Failed(error) => Err(error.into()),
-            // The next role asks for it.
-            News::Progress(_) => Ok(()),
+            // The next role asks for the rest of it.
+            News::Progress(_) => {
+                self.take_over_ended();
+                Ok(())
+            }
         }
     }
 
@@ -81,8 +84,18 @@ impl Driver<'_> {
     fn decode_recovered(&mut self, batch: Recovered) -> Result<(), HostError> {
         let mut rest = &batch.log[batch.log.len() - batch.rest..];
         loop {
-            if let Some(&Entry { body: Body::Dependency(position), .. }) = self.role.entries.last() {
-                match self.role.fates.get(&position.writer).and_then(|fate| fate.keeps(position.entry)) {
+            if let Some(entry @ &Entry { body: Body::Dependency(position), .. }) = self.role.entries.last()
+                && let Some(log) = &mut self.host.machine_log
+            {
+                let is_kept = match self.role.fates.get(&position.writer) {
+                    // The live guest's outputs wait for these, and one pin then covers all of them.
+                    Some(None) => {
+                        log.note_dependencies(self.role.stream.decoder().entries() - 1, std::slice::from_ref(entry));
+                        Some(true)
+                    }
+                    fate => fate.and_then(|fate| fate.as_ref()?.keeps(position.entry)),
+                };
+                match is_kept {
                     Some(true) => {}
                     Some(false) => {
                         tracing::warn!("going back to before the last packets of a neighbour, whose log has lost them");
@@ -91,7 +104,7 @@ impl Driver<'_> {
                         break;
                     }
                     None => {
-                        self.host.machine_log.iter_mut().for_each(|log| log.decide(position));
+                        log.decide(position);
                         self.role.undecided = Some(Recovered { rest: rest.len(), ..batch });
                         return Ok(());
                     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use lockstep_machine::log::entry::{Body, Entry, LogPosition};
 use lockstep_os::task;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -76,13 +77,18 @@ impl HostLog {
         oldest.get_or_insert((*appended, now));
     }
 
-    /// This backup has got these entries, from number `first` on.
+    /// This host is to replay these entries, from number `first` on.
     pub(in crate::host) fn note_dependencies(&self, first: u64, entries: &[Entry]) {
         for (number, entry) in (first..).zip(entries) {
             if let Body::Dependency(position) = entry.body {
                 self.early.change_dependencies(|dependencies| dependencies.add(number, position));
             }
         }
+    }
+
+    /// Whether the guest depends on nothing that could be lost.
+    pub(in crate::host) fn is_resolved(&self) -> bool {
+        self.early.progress().resolved_below == u64::MAX
     }
 
     /// The outputs of the entries below this number have left the primary, which tells that only when they are safe.
@@ -102,20 +108,26 @@ impl HostLog {
     pub(in crate::host) fn recipient(&self) -> Option<Recipient> {
         let (log, state) = (self.log.as_ref()?, self.state.as_ref()?.borrow());
         let nodes = state.configuration.replicas.fingerprint();
-        state.configuration.next.is_none().then(|| Recipient { writer: writer_of(log), nodes })
+        state.configuration.next.is_none().then(|| Recipient {
+            writer: writer_of(log),
+            nodes,
+            timeout: self.neighbours.resolver.timeout,
+        })
     }
 
     /// Tells the resolver whether a full disk may be what holds a neighbour's entries.
     pub(super) fn note_room(&self) {
-        let is_full = self.state.as_ref().is_some_and(|state| state.borrow().nodes.iter().any(|node| node.is_full));
+        let Some(state) = self.state.as_ref().map(watch::Receiver::borrow) else { return };
+        let has_room = |node| state.nodes.iter().any(|known| known.node == node && !known.is_full).then_some(0);
+        let is_full = state.configuration.durable(has_room).is_none();
         self.neighbours.resolver.is_full.store(is_full, Relaxed);
     }
 
     /// Finds the fate of a dependency in the recovered log. [`News::Decided`] comes before the recovery's next news.
     pub(in crate::host) fn decide(&mut self, position: LogPosition) {
         let resolver = self.neighbours.resolver.clone();
-        self.neighbours.tasks.spawn(task::any(async move {
-            News::Decided(position.writer, resolver.decide(position, || true).await.expect("it stays awaited"))
-        }));
+        self.neighbours
+            .tasks
+            .spawn(task::any(async move { News::Decided(position.writer, resolver.decide(position, || true).await) }));
     }
 }

@@ -46,20 +46,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::disk::port::DiskPort;
 use crate::net::early::Early;
+use crate::net::port::Port;
 use crate::status::{LogNodePart, LogNodeStatus, LogStatus};
 
 pub use error::MachineLogError;
-
-/// The machine log for a machine that boots.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NewLog {
-    /// An entry is durable when so many nodes have it.
-    pub write_quorum: usize,
-    /// How many nodes keep the log.
-    pub nodes: usize,
-    /// The number of an earlier log of this machine, which is deleted.
-    pub replaces: Option<u64>,
-}
+pub use lockstep_store::machine_log::catalogue::NewLog;
 
 /// News for the driver of a host.
 pub enum News {
@@ -69,8 +60,8 @@ pub enum News {
     Snapshot(NamedTempFile, SnapshotRecord),
     /// Entries that this host lacks.
     Entries(Batch),
-    /// The answer to [`HostLog::decide`].
-    Decided(WriterId, Fate),
+    /// The fate of a dependency in the recovered log, for which the driver has asked. `None`: only a pin can decide.
+    Decided(WriterId, Option<Fate>),
     /// This host is the writer, and has all entries.
     Ready(MachineLog),
     /// Another host has won this generation.
@@ -209,14 +200,13 @@ impl HostLog {
 
     /// Begins the log of a machine that is about to boot, for the host that has won `generation`. [`News::Ready`]
     /// follows.
-    pub fn begin(&mut self, new: NewLog, boot: Boot, generation: u64) {
+    pub fn begin(&mut self, new: NewLog, boot: Boot, generation: u64, network: Option<Arc<Port>>) {
         self.start(move |catalogue, vm, steps| async move {
-            let NewLog { write_quorum, nodes, replaces } = new;
-            let (catalogue, vm) = (&catalogue, &vm);
+            let neighbours = if let Some(port) = network { port.closest_neighbours().await } else { Vec::new() };
+            let (catalogue, vm, neighbours) = (&catalogue, &vm, &neighbours);
             let create = persist(move || async move {
                 let known = catalogue.get().await?;
-                Ok(LogAccess::create(&known, vm, generation, write_quorum, nodes, replaces, Settings::default())
-                    .await?)
+                Ok(LogAccess::create(&known, vm, generation, new, neighbours, Settings::default()).await?)
             });
             let log = create.await?;
             let (file, bytes) = spawn_blocking(move || boot_file(&boot)).await.expect("writing does not panic")?;
@@ -412,17 +402,13 @@ impl HostLog {
         self.neighbours.handed_over = self.neighbours.appended;
     }
 
-    /// Waits until the entries below this number are safe, but not for longer than the nodes usually need. `false`:
+    /// Waits until the entries below this number are durable, but not for longer than the nodes usually need. `false`:
     /// they are not. A host that does not write the log has nothing to wait for.
     pub(crate) async fn until_durable(&mut self, entries: u64) -> bool {
         self.send();
         let Some(progress) = &mut self.progress else { return true };
         let is_durable = |progress: &Progress| progress.durable.is_some_and(|durable| durable >= entries);
-        let is_safe = async {
-            self.early.until_resolved(entries).await;
-            progress.wait_for(is_durable).await.is_ok()
-        };
-        let is_durable = timeout(DURABLE_PATIENCE, is_safe).await == Ok(true);
+        let is_durable = matches!(timeout(DURABLE_PATIENCE, progress.wait_for(is_durable)).await, Ok(Ok(_)));
         if !is_durable {
             tracing::warn!("too few storage nodes answer: the guest's last outputs are lost");
         }

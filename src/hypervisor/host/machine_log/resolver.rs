@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use lockstep_arbiter::{Claim, Verdict};
+use lockstep_arbiter::{Arbiter, ArbiterError, Claim, Verdict};
 use lockstep_machine::log::entry::{LogPosition, WriterId};
 use lockstep_os::task;
 use lockstep_replication::dependencies::{Fate, LogEnds};
-use lockstep_store::catalogue::Known;
+use lockstep_store::catalogue::{Known, Owner};
 use lockstep_store::machine_log::client::{Fenced, LogAccess, MachineLog};
 use lockstep_store::machine_log::probe::Probe;
 use lockstep_store::machine_log::writer::Settings;
@@ -25,6 +25,8 @@ const PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(
 const PATIENCE: Duration = Duration::from_secs(5);
 /// How long its volumes may take to name their floor. The restore checks that again.
 const VOLUMES_PATIENCE: Duration = Duration::from_secs(1);
+/// How long the recovery of its log may take. That includes copies of its last entries.
+const RECOVERY_PATIENCE: Duration = Duration::from_secs(15);
 
 /// The writer of this log.
 pub(super) fn writer_of(log: &MachineLog) -> WriterId {
@@ -104,19 +106,31 @@ pub(super) struct Resolver {
     pub vm: String,
     /// The time-out of its pair.
     pub timeout: Duration,
-    /// A node of its log has no room.
+    /// Too few nodes of its log have room.
     pub is_full: Arc<AtomicBool>,
+}
+
+/// The generations of a neighbour's log and of its register, and since when they have lasted while the fault was the
+/// neighbour's.
+type Stuck = Option<([u64; 2], Instant)>;
+
+/// The result of a step.
+enum Step {
+    Decided(Fate),
+    Again,
+    /// The neighbour's log cannot be recovered now.
+    GiveUp,
 }
 
 impl Resolver {
     /// Resolves the dependencies of the guest that runs here, until one of them is lost.
     pub async fn run(self, early: Arc<Early>) -> LogPosition {
         loop {
-            let decide = |position: LogPosition| {
+            let resolve = |position: LogPosition| {
                 let (resolver, early) = (self.clone(), early.clone());
-                task::any(async move { (position, resolver.decide(position, || early.awaits(position)).await) })
+                task::any(async move { (position, resolver.decide_or_pin(position, &early).await) })
             };
-            let mut decisions: JoinSet<_> = early.next_doubts().await.into_iter().map(decide).collect();
+            let mut decisions: JoinSet<_> = early.next_doubts().await.into_iter().map(resolve).collect();
             while let Some(decision) = decisions.join_next().await {
                 let (position, Some(fate)) = decision.expect("a decision does not panic") else { continue };
                 if fate.keeps(position.entry) == Some(false) {
@@ -127,13 +141,24 @@ impl Resolver {
         }
     }
 
-    /// Waits until a position is kept or lost. `None`: it is not `awaited` any more.
+    /// `None`: a report has come meanwhile, or the arbiter has not answered.
+    async fn decide_or_pin(&self, position: LogPosition, early: &Early) -> Option<Fate> {
+        let fate = self.decide(position, || early.awaits(position)).await;
+        if fate.is_some() || !early.awaits(position) {
+            return fate;
+        }
+        tracing::warn!("going on without a neighbour's log: that VM boots anew if it has lost its last entries");
+        pin(&self.catalogue.get().await.ok()?, position.writer, position.entry.saturating_add(1)).await.ok()
+    }
+
+    /// Waits until a position is kept or lost. `None`: it is not `awaited` any more, or only a pin can decide.
     pub async fn decide(&self, position: LogPosition, is_awaited: impl Fn() -> bool) -> Option<Fate> {
         let (mut pause, mut stuck) = (PAUSES[0], None);
         while is_awaited() {
             match self.step(position, &mut stuck).await {
-                Ok(Some(fate)) => return Some(fate),
-                Ok(None) => {}
+                Ok(Step::Decided(fate)) => return Some(fate),
+                Ok(Step::GiveUp) => break,
+                Ok(Step::Again) => {}
                 Err(error) => {
                     tracing::debug!(error = &error as &dyn std::error::Error, "cannot look at a neighbour's log");
                     stuck = None;
@@ -145,77 +170,73 @@ impl Resolver {
         None
     }
 
-    /// `stuck`: since when the neighbour's log has been in this generation, and the fault has been its own.
-    async fn step(
-        &self,
-        position: LogPosition,
-        stuck: &mut Option<(u64, Instant)>,
-    ) -> Result<Option<Fate>, MachineLogError> {
+    async fn step(&self, position: LogPosition, stuck: &mut Stuck) -> Result<Step, MachineLogError> {
         let known = self.catalogue.get().await?;
         let log = match look(&known, position).await? {
-            Finding::Decided(fate) => return Ok(Some(fate)),
+            Finding::Decided(fate) => return Ok(Step::Decided(fate)),
             Finding::Open(log) => log,
         };
-        let own = OpenLog::probe(&known, |vm, _| vm == self.vm, 0).await;
-        // Then this VM could not go on either.
-        if !own.is_some_and(|own| own.probe.has_quorum) || self.is_full.load(Relaxed) {
+        if !self.has_storage(&known).await {
             *stuck = None;
-            return Ok(None);
+            return Ok(Step::Again);
         }
-        stuck.take_if(|(generation, _)| *generation != log.generation);
-        if stuck.get_or_insert((log.generation, Instant::now())).1.elapsed() < self.timeout + PATIENCE {
-            return Ok(None);
+        let held = self.ask_register(&log.vm, |arbiter, vm| arbiter.read(vm)).await?;
+        let generations = [log.generation, held.as_ref().map_or(0, |claim| claim.generation)];
+        stuck.take_if(|(before, _)| *before != generations);
+        if stuck.get_or_insert((generations, Instant::now())).1.elapsed() < self.timeout + PATIENCE {
+            return Ok(Step::Again);
         }
         *stuck = None;
-        if log.probe.has_quorum {
+        if let Some(held) = held.filter(|_| log.probe.has_quorum) {
             tracing::warn!("nobody continues the log of `{}`, on which this VM depends: recovering it", log.vm);
-            if self.recover(&known, &log).await? {
-                return Ok(None);
+            if self.recover(&known, &log, held).await? || !self.has_storage(&known).await {
+                return Ok(Step::Again);
             }
         }
-        tracing::warn!("going on without the log of `{}`: it boots anew if that has lost its last entries", log.vm);
-        pin(&known, position.writer, position.entry.saturating_add(1)).await.map(Some)
+        Ok(Step::GiveUp)
     }
 
-    /// Takes the first steps of the neighbour's restore, which fix the end of its log. `false`: it cannot be continued.
-    async fn recover(&self, known: &Known, log: &OpenLog) -> Result<bool, MachineLogError> {
-        let Some(generation) = self.claim(&log.vm).await? else { return Ok(true) };
+    /// Whether this VM's own log works. Otherwise it could not go on either, and the neighbour is not to blame.
+    async fn has_storage(&self, known: &Known) -> bool {
+        let own = OpenLog::probe(known, |vm, _| vm == self.vm, 0).await;
+        own.is_some_and(|own| own.probe.has_quorum) && !self.is_full.load(Relaxed)
+    }
+
+    /// Takes the first steps of the neighbour's restore, which end its replicas if it has any, and fix the end of its
+    /// log. `false`: neither this nor another host is doing so.
+    async fn recover(&self, known: &Known, log: &OpenLog, held: Claim) -> Result<bool, MachineLogError> {
+        let (before, host) = (held.generation, getrandom::u64().map_err(std::io::Error::from)?);
+        // Agents take the host's name for that of the processor which has written the log.
+        let claim = Claim { generation: before + 1, host, shared_with: None, control: None, ..held };
+        let verdict = self.ask_register(&log.vm, move |arbiter, vm| arbiter.compare_and_set(vm, Some(before), &claim));
+        if verdict.await? != Verdict::Won {
+            return Ok(true);
+        }
         let newest = known.newest();
-        let owned = newest
-            .catalogue
-            .volumes
-            .values()
-            .filter(|volume| volume.owner.as_ref().is_some_and(|owner| owner.metadata["vm"] == log.vm.as_str()));
-        let volumes = Vec::from_iter(owned.map(|volume| volume.number));
-        let floor = match timeout(VOLUMES_PATIENCE, floor::find(&self.catalogue, log.access.log, &volumes, None)).await
-        {
+        let is_owner = |owner: &Owner| owner.metadata["vm"] == log.vm.as_str();
+        let owned = newest.catalogue.volumes.values().filter(|volume| volume.owner.as_ref().is_some_and(is_owner));
+        let (number, volumes) = (log.access.log, Vec::from_iter(owned.map(|volume| volume.number)));
+        let floor = match timeout(VOLUMES_PATIENCE, floor::find(&self.catalogue, number, &volumes, None)).await {
             Ok(floor) => floor?,
-            Err(_) => floor::find(&self.catalogue, log.access.log, &[], None).await?,
+            Err(_) => floor::find(&self.catalogue, number, &[], None).await?,
         };
         let recovery = async {
-            match log.access.recover_up_to(generation, floor).await {
+            match log.access.recover_up_to(before + 1, floor).await {
                 Ok(Some(recovered)) => Ok(note_restore(known, &recovered).await?.unwrap_or(true)),
                 Ok(None) => Ok(false),
                 // A real restore has begun.
                 Err(Fenced { .. }) => Ok(true),
             }
         };
-        // If the nodes have just failed, the next look shows whether this VM's own have too.
-        timeout(PATIENCE, recovery).await.unwrap_or(Ok(true))
+        timeout(RECOVERY_PATIENCE, recovery).await.unwrap_or(Ok(false))
     }
 
-    /// Wins the next generation of the neighbour, which ends its replicas if it has any. `None`: another host was faster.
-    async fn claim(&self, vm: &str) -> Result<Option<u64>, MachineLogError> {
-        let (uri, vm, host) = (self.catalogue.arbiter.clone(), vm.to_owned(), getrandom::u64());
-        let host = host.map_err(std::io::Error::from)?;
-        let claim = move || {
-            let (arbiter, _sessions) = lockstep_arbiter::open(&uri)?;
-            let Some(held) = arbiter.read(&vm)? else { return Ok(None) };
-            // Agents take the host's name for that of the processor which has written the log.
-            let next = Claim { generation: held.generation + 1, host, shared_with: None, control: None, ..held };
-            let verdict = arbiter.compare_and_set(&vm, Some(next.generation - 1), &next)?;
-            Ok((verdict == Verdict::Won).then_some(next.generation))
-        };
-        spawn_blocking(claim).await.expect("a claim does not panic")
+    async fn ask_register<T: Send + 'static>(
+        &self,
+        vm: &str,
+        ask: impl FnOnce(&dyn Arbiter, &str) -> Result<T, ArbiterError> + Send + 'static,
+    ) -> Result<T, ArbiterError> {
+        let (uri, vm) = (self.catalogue.arbiter.clone(), vm.to_owned());
+        spawn_blocking(move || ask(&*lockstep_arbiter::open(&uri)?.0, &vm)).await.expect("a question does not panic")
     }
 }

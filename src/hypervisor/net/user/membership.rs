@@ -160,6 +160,19 @@ impl Neighbours {
         self.0.values()
     }
 
+    /// The other VMs of the smallest network that the one at `own` shares. A proxy's network may have nearly all.
+    pub fn closest(&self, own: Ipv4Addr) -> Vec<String> {
+        let mut networks = BTreeMap::<_, Vec<_>>::new();
+        for member in self.iter().filter(|member| member.membership.address != own) {
+            member
+                .membership
+                .networks
+                .keys()
+                .for_each(|name| networks.entry(name).or_default().push(member.vm.clone()));
+        }
+        networks.into_values().min_by_key(Vec::len).unwrap_or_default()
+    }
+
     /// The addresses of `NAME` or `NAME.NETWORK`. Of several VMs with one alias, those that are down count last.
     pub fn addresses_of(&self, name: &str) -> Vec<Ipv4Addr> {
         let is_named = |member: &&Member| {
@@ -202,6 +215,14 @@ pub(super) mod tests {
         assert_eq!(all.len(), 128 * 254);
         assert!(all.into_iter().all(is_member));
         assert!(["198.18.127.255", "198.19.0.0", "198.18.0.2"].iter().all(|other| !is_member(other.parse().unwrap())));
+    }
+
+    #[test]
+    fn the_closest_neighbours_are_those_of_the_smallest_shared_network() {
+        let all =
+            [member("web", 1, "all back own"), member("db", 2, "back"), member("a", 3, "all"), member("b", 4, "all")];
+        let own = all[0].membership.address;
+        assert_eq!(Neighbours::of("web", own, &all).closest(own), ["db"]);
     }
 
     #[test]

@@ -37,6 +37,8 @@ const SWEEP_EVERY: Duration = Duration::from_secs(5);
 const RESETS: usize = 64;
 /// How long the tunnels may take for the last packets of a guest.
 const DRAIN_TIME: Duration = Duration::from_secs(1);
+/// How long a boot waits for the list of its neighbours.
+const DIRECTORY_TIME: Duration = Duration::from_secs(1);
 
 /// What entries and the gateway know of a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -188,6 +190,14 @@ impl Switch {
             }
             let _ = states.changed().await;
         }
+    }
+
+    /// See [`Neighbours::closest`]. None, if they are not known in time.
+    pub async fn closest_neighbours(&self) -> Vec<String> {
+        let is_member = lock(&self.inner).is_member;
+        let Some(own) = self.state.borrow().address.filter(|_| is_member) else { return Vec::new() };
+        _ = timeout(DIRECTORY_TIME, self.neighbours.subscribe().wait_for(Option::is_some)).await;
+        self.neighbours.borrow().as_ref().map_or_else(Vec::new, |neighbours| neighbours.closest(own))
     }
 
     /// Whether the guest has sent something to this member.

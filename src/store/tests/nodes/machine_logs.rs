@@ -16,7 +16,7 @@ use lockstep_store::chain::storage::Version;
 use lockstep_store::link;
 use lockstep_store::machine_log::Batch;
 use lockstep_store::machine_log::archive::{Archive, ArchiveError};
-use lockstep_store::machine_log::catalogue::CreateError;
+use lockstep_store::machine_log::catalogue::{CreateError, NewLog};
 use lockstep_store::machine_log::client::{ConfigurationRegister, LogAccess, LogState, MachineLog};
 use lockstep_store::machine_log::configuration::Configuration;
 use lockstep_store::machine_log::recovery::Floor;
@@ -54,7 +54,8 @@ impl Machine {
         let (known, access) = runtime.block_on(async {
             let known = store.known().await;
             until(&known, "three nodes", |catalogue| catalogue.nodes.len() == 3).await;
-            let access = LogAccess::create(&known, "vm", 0, 2, 3, None, Settings::default()).await.unwrap();
+            let new = NewLog { write_quorum: 2, nodes: 3, replaces: None };
+            let access = LogAccess::create(&known, "vm", 0, new, &[], Settings::default()).await.unwrap();
             (known, access)
         });
         Machine { store, known, access, files: TempDir::new().unwrap(), runtime }
@@ -203,7 +204,9 @@ fn a_host_finds_the_log_of_its_machine_and_may_begin_a_new_one() {
     let (known, settings) = (&machine.known, Settings::default());
     machine.store(0).unwrap();
     let other = machine.runtime.block_on(async {
-        let create = async |nodes, replaces| LogAccess::create(known, "vm", 0, 2, nodes, replaces, settings).await;
+        let create = async |nodes, replaces| {
+            LogAccess::create(known, "vm", 0, NewLog { write_quorum: 2, nodes, replaces }, &[], settings).await
+        };
         let error = create(4, None).await.err().unwrap();
         assert!(error.to_string().starts_with("3 of 3 storage nodes can keep a log now, and 4 are wanted"), "{error}");
         assert!(matches!(create(3, None).await, Err(CreateError::Another { found: Some(_), .. })));
@@ -228,6 +231,39 @@ fn a_host_finds_the_log_of_its_machine_and_may_begin_a_new_one() {
     let error = machine.runtime.block_on(machine.access.snapshots()).unwrap_err();
     assert!(text(&error).contains("it was deleted"), "{}", text(&error));
     assert_eq!(machine.runtime.block_on(other.recover(3)).unwrap().recovered().end, 0);
+}
+
+#[test]
+fn a_new_log_takes_the_nodes_of_a_neighbour_if_they_suit_it() {
+    let machine = Machine::start();
+    machine.runtime.block_on(async {
+        let nodes_of = async |vm, neighbours: &[&str]| {
+            let new = NewLog { write_quorum: 2, nodes: 2, replaces: None };
+            let neighbours = Vec::from_iter(neighbours.iter().map(ToString::to_string));
+            let log = LogAccess::create(&machine.known, vm, 0, new, &neighbours, Settings::default()).await.unwrap();
+            log.configuration().await.unwrap().replicas.fingerprint()
+        };
+        let db = nodes_of("db", &[]).await;
+        assert_eq!(nodes_of("web", &["none", "vm", "db"]).await, db);
+        assert_ne!(nodes_of("other", &["vm"]).await, db);
+    });
+}
+
+#[test]
+fn a_probe_finds_what_is_durable_in_the_newest_generation_and_stops_no_writer() {
+    let machine = Machine::start();
+    machine.runtime.block_on(async {
+        let mut log = machine.access.recover(1).await.unwrap();
+        for end in [2, 4] {
+            log.append(2, b"ab".as_slice().into());
+            log.progress().wait_for(|progress| progress.durable == Some(end)).await.unwrap();
+            let probe = machine.access.probe(log.configuration(), end).await;
+            assert_eq!((probe.has_quorum, probe.durable), (true, end));
+        }
+        // Its recovery may find less than these nodes have.
+        let probe = machine.access.probe(&log.configuration().claimed_by(2), 4).await;
+        assert_eq!((probe.has_quorum, probe.durable), (true, 0));
+    });
 }
 
 #[test]
