@@ -16,7 +16,8 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { ROUND_TRIPS = 100, FLUSH_EVERY = 250 };
+// An answer or a write flushes both logs together. Only the flushes in between leave one log ahead of the other.
+enum { ROUND_TRIPS = 500, FLUSH_EVERY = 1300 };
 
 struct message {
     uint64_t hash, nonce;
