@@ -144,7 +144,7 @@ fn documented() -> Vec<(Entry, &'static [u8])> {
                 0,
                 Body::Dependency(LogPosition { writer: WriterId { log: 0x0102, generation: 3 }, entry: 300 }),
             ),
-            b"\x07\x0c\x02\x01\x00\x00\x00\x00\x00\x00\x03\xac\x02",
+            b"\x07\x0c\x02\x01\x00\x00\x00\x00\x00\x00\x07\xb2\x04",
         ),
         (entry(413, 0, Body::WallClock(1_700_000_000_000_000_000)), b"\x07\x06\x00\x00\x2a\x36\xfe\x9c\x97\x17"),
         (entry(413, 0, Body::Control(Control::Pause)), &[0x07, 0x05, 0]),

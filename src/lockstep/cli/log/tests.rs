@@ -203,7 +203,7 @@ fn the_summary_accounts_for_every_entry_and_byte() {
         (&json!({"packets": 1, "bytes": 14}), &json!({"packets": 2, "bytes": 76}))
     );
     let kinds = summary["kinds"].as_object().unwrap();
-    assert!(kinds.iter().all(|(name, kind)| kind["entries"] == u64::from(name != "preempt")));
+    assert!(kinds.iter().all(|(name, kind)| kind["entries"] == u64::from(name != "preempt" && name != "depends")));
     let sum: u64 = kinds.values().map(|kind| kind["bytes"].as_u64().unwrap()).sum();
     assert_eq!(summary["entry_bytes"], sum);
     // A tick of three bytes and a clock read of six in half a second.
