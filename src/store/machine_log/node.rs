@@ -239,7 +239,9 @@ impl Node {
         match body {
             RequestBody::Seal => {
                 self.change(NodeState { fence: token, ..self.state.clone() }, out);
-                let sealed = if self.has_gap() { ReplyBody::SealedWithGap } else { ReplyBody::Sealed };
+                // The reply waits for the flush that closes a filled gap, and nobody asks twice.
+                let stays_open = self.gap.is_some_and(|gap| gap.records.is_none());
+                let sealed = if stays_open { ReplyBody::SealedWithGap } else { ReplyBody::Sealed };
                 self.reply(from, sealed(self.state.log.clone()), out);
             }
             RequestBody::Begin { start, durable, history } => {
@@ -358,6 +360,24 @@ mod tests {
         let request = Request { token: Token { epoch, generation: 2 }, body };
         node.on(Input::Received { from: Peer(7), request }, &mut out);
         out
+    }
+
+    #[test]
+    fn a_seal_reports_no_gap_that_its_own_flush_closes() {
+        for (durable, has_gap) in [(9, false), (10, true)] {
+            let log = Extent { start: 0, end: 9, history: Generations::default().continued(0, 0, 1) };
+            let begin = RequestBody::Begin { start: 0, durable, history: log.history.clone() };
+            let fence = Token { epoch: 1, generation: 1 };
+            let mut node = Node::new(NodeState { fence, generation: 1, log });
+            node.go_back(fence);
+            on(&mut node, 2, begin.clone());
+            on(&mut node, 2, begin);
+            assert_eq!((on(&mut node, 3, RequestBody::Seal).len(), node.has_gap()), (1, true), "it only writes");
+            let mut out = vec![];
+            node.on(Input::Stable { records: 9 }, &mut out);
+            let Some(Action::Reply { reply, .. }) = out.last() else { panic!("{out:?}") };
+            assert_eq!([matches!(reply.body, ReplyBody::SealedWithGap(_)), node.has_gap()], [has_gap; 2]);
+        }
     }
 
     #[test]
