@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use crate::authority::{Authority, IssueError};
 use crate::roster::{KEYS_HEADING, Kind};
 use crate::tls::{self, Identity};
-use crate::{Keys, Role, Service, Stream};
+use crate::{Keys, Role, Service, Stream, Traffic};
 
 pub use crate::key_file::ID_LETTERS;
 
@@ -95,7 +95,7 @@ impl Token {
 
     /// Begins TLS with a server that must have this token too.
     pub async fn connect(&self, socket: TcpStream) -> io::Result<Stream> {
-        self.identity()?.connect(socket, SERVICE).await
+        self.identity()?.connect(socket, SERVICE, Traffic::Light).await
     }
 
     /// The same with a client.
@@ -124,7 +124,7 @@ impl std::fmt::Debug for Token {
 /// Begins TLS with another member, by this process's own keys.
 pub async fn connect_as_member(socket: TcpStream) -> io::Result<Stream> {
     let identity = crate::keys::identity_for(socket.peer_addr()?)?.ok_or(io::ErrorKind::Unsupported)?;
-    identity.connect(socket, SERVICE).await
+    identity.connect(socket, SERVICE, Traffic::Light).await
 }
 
 /// The same with a client.

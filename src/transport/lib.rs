@@ -4,6 +4,7 @@
 //! [`Service`] says which role its server has, and which roles may connect. Connections to a loopback address
 //! are plain text. There the kernel says who the client's user is, and a [`Stranger`] needs keys too. At the host's other
 //! addresses, which a cluster uses, its own processes encrypt too: a container in the host's network reads their packets.
+//! Their [heavy](Traffic::Heavy) traffic takes a Unix socket instead.
 //!
 //! A process has one identity, because it has one set of [`Keys`]: a file with its private key, its certificate and the
 //! certificate of the site's authority. A new version of the file is used for the next connection. The members of a
@@ -17,6 +18,7 @@ pub mod deferral;
 #[cfg(feature = "tls")]
 pub mod enrolment;
 pub mod features;
+pub mod invitation;
 pub mod roster;
 #[cfg(feature = "tls")]
 pub mod site;
@@ -45,7 +47,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::{TcpListener, TcpStream, ToSocketAddrs};
+use tokio::net::{TcpListener, ToSocketAddrs};
 use tokio::time::timeout;
 
 pub use key_file::Keys;
@@ -195,27 +197,43 @@ pub enum TrustError {
     NoTls,
 }
 
+/// How much a connection is going to carry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Traffic {
+    /// A few messages.
+    Light,
+    /// So much that a Unix socket is worth one more round trip, if the server is on this host.
+    Heavy,
+}
+
 /// Connects to `address` within `patience`, which includes the check of the certificates.
 ///
 /// # Errors
 /// The network's error, [`KeysError`] or [`TrustError`]. If the server refuses this host's certificate, the first read
 /// reports that.
 pub async fn connect(address: impl ToSocketAddrs, service: Service, patience: Duration) -> io::Result<Stream> {
+    connect_for(Traffic::Light, address, service, patience).await
+}
+
+/// The same for this traffic.
+pub async fn connect_for(
+    traffic: Traffic,
+    address: impl ToSocketAddrs,
+    service: Service,
+    patience: Duration,
+) -> io::Result<Stream> {
     let connecting = async {
-        let socket = TcpStream::connect(address).await?;
-        socket::prepare(&socket, service)?;
+        let socket = socket::connect(address, service).await?;
         let server = socket.peer_addr()?;
         if let Some(identity) = keys::identity_for(server)? {
-            return identity.connect(socket, service).await;
+            return identity.connect(socket, service, traffic).await;
         }
         let Some(identity) = identity_for_other_user(server, service) else { return Ok(Stream::plain(socket)) };
-        if let Ok(Ok(stream)) = timeout(patience / 2, identity.connect(socket, service)).await {
+        if let Ok(Ok(stream)) = timeout(patience / 2, identity.connect(socket, service, Traffic::Light)).await {
             return Ok(stream);
         }
         // A server that listens only on loopback need not have keys. It may trust this user without them.
-        let socket = TcpStream::connect(server).await?;
-        socket::prepare(&socket, service)?;
-        Ok(Stream::plain(socket))
+        socket::connect(server, service).await.map(Stream::plain)
     };
     timeout(patience, connecting).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }

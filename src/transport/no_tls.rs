@@ -2,17 +2,20 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::task::{Context, Poll};
 
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 
 use crate::deferral::Deferral;
-use crate::{Role, Service, Stream};
+use crate::{Role, Service, Stream, Traffic};
 
 pub type TlsStream = TcpStream;
 
 pub fn socket(connection: &mut TlsStream) -> &mut TcpStream {
     connection
+}
+
+pub fn bypass(_: &mut TlsStream) -> Option<&mut UnixStream> {
+    None
 }
 
 pub(crate) fn defer(_: &mut TlsStream, _: Deferral) {}
@@ -40,19 +43,11 @@ impl Identity {
         match self.0 {}
     }
 
-    pub async fn connect(&self, _: TcpStream, _: Service) -> io::Result<Stream> {
+    pub async fn connect(&self, _: TcpStream, _: Service, _: Traffic) -> io::Result<Stream> {
         match self.0 {}
     }
 
     pub fn accept(&self, _: TcpStream, _: Service) -> Stream {
-        match self.0 {}
-    }
-}
-
-pub struct Handshake(Infallible);
-
-impl Handshake {
-    pub fn poll(&mut self, _: &mut Context<'_>) -> Poll<io::Result<TlsStream>> {
         match self.0 {}
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, ToSocketAddrs};
 
 use crate::Service;
 
@@ -15,7 +15,13 @@ const SILENCE: Duration = Duration::from_secs(10);
 /// How long such a peer may leave data unacknowledged.
 const TAKING_TIME: Duration = Duration::from_secs(10);
 /// A larger backlog stays in the process, where urgent messages can pass it. The kernel would take megabytes.
-const MAX_UNSENT_BYTES: u32 = 256 << 10;
+pub const MAX_UNSENT_BYTES: u32 = 256 << 10;
+
+/// A new connection to a service.
+pub async fn connect(address: impl ToSocketAddrs, service: Service) -> io::Result<TcpStream> {
+    let socket = TcpStream::connect(address).await?;
+    prepare(&socket, service).map(|()| socket)
+}
 
 /// Sets the options that a service needs.
 pub fn prepare(socket: &TcpStream, service: Service) -> io::Result<()> {
@@ -34,6 +40,11 @@ pub fn prepare(socket: &TcpStream, service: Service) -> io::Result<()> {
     // A congested link may drop a heartbeat several times. With TCP's back-off, three losses would be 1.4 s of silence.
     set_option(socket, libc::IPPROTO_TCP, libc::TCP_THIN_LINEAR_TIMEOUTS, 1);
     socket.set_nodelay(true)
+}
+
+/// Whether both ends of a connection have the same address.
+pub fn is_within_host(socket: &TcpStream) -> bool {
+    matches!((socket.local_addr(), socket.peer_addr()), (Ok(own), Ok(peer)) if own.ip() == peer.ip())
 }
 
 /// BBR, the default congestion control of some systems, delays small frames by pacing them. It also ignores losses, so

@@ -6,14 +6,17 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 
 use crate::deferral::Deferral;
-use crate::tls::{self, Handshake, TlsStream};
+use crate::tls::{self, TlsStream};
 use crate::{Role, Service, Stranger};
 
 /// A connection: plain text at a loopback address, and TLS at all others.
 pub struct Stream(State);
+
+/// The server's part in the check of the certificates.
+type Handshake = Pin<Box<dyn Future<Output = io::Result<TlsStream>> + Send + Sync>>;
 
 enum State {
     Plain(TcpStream),
@@ -28,7 +31,7 @@ enum State {
     },
     Tls(Box<TlsStream>),
     /// A client has connected. Its certificate is checked while its first message is awaited.
-    Accepted(Box<Handshake>),
+    Accepted(Handshake),
     /// The certificates were refused.
     Refused,
 }
@@ -59,7 +62,7 @@ impl Stream {
     }
 
     pub(crate) fn accepted(handshake: Handshake) -> Self {
-        Stream(State::Accepted(Box::new(handshake)))
+        Stream(State::Accepted(handshake))
     }
 
     /// Begins TLS on a client's connection, which was plain text so far.
@@ -79,7 +82,12 @@ impl Stream {
     pub fn move_to_this_runtime(&mut self) -> io::Result<()> {
         let socket = match &mut self.0 {
             State::Plain(socket) | State::Stranger(socket, _) | State::Local { socket, .. } => socket,
-            State::Tls(stream) => tls::socket(stream),
+            State::Tls(stream) => {
+                if let Some(bypass) = tls::bypass(stream) {
+                    *bypass = UnixStream::from_std(bypass.as_fd().try_clone_to_owned()?.into())?;
+                }
+                tls::socket(stream)
+            }
             State::Accepted(_) | State::Refused => return Err(io::ErrorKind::NotConnected.into()),
         };
         *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
@@ -89,8 +97,7 @@ impl Stream {
     /// Whether this is a connection with certificates whose two ends have the same address, and so are on one host.
     pub fn is_within_host(&mut self) -> bool {
         let State::Tls(stream) = &mut self.0 else { return false };
-        let socket = tls::socket(stream);
-        matches!((socket.local_addr(), socket.peer_addr()), (Ok(own), Ok(peer)) if own.ip() == peer.ip())
+        crate::socket::is_within_host(tls::socket(stream))
     }
 
     /// Lets `deferral` decide when answers wake the reader, if the connection has checked certificates by now.
@@ -117,7 +124,7 @@ impl Stream {
             self.0 = std::mem::replace(&mut self.0, State::Refused).after_first_bytes(first)?;
         }
         if let State::Accepted(handshake) = &mut self.0 {
-            let checked = ready!(handshake.poll(context));
+            let checked = ready!(handshake.as_mut().poll(context));
             self.0 = State::Refused;
             self.0 = State::Tls(Box::new(checked?));
         }
@@ -150,7 +157,7 @@ impl State {
     }
 }
 
-trait Duplex: AsyncRead + AsyncWrite + Unpin {}
+pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 

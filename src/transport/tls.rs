@@ -1,8 +1,8 @@
 //! TLS 1.3 with certificates on both sides.
 
+mod bypass;
 mod wire;
 
-use std::future::Future;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -15,23 +15,24 @@ use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use rustls::server::{Acceptor, NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::version::TLS13;
 use rustls::{
     AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, InvalidMessage,
     RootCertStore, ServerConfig, SignatureScheme,
 };
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, ReadBuf};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{Instant, timeout};
-use tokio_rustls::server::FallibleAccept;
-use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 
 use self::wire::Wire;
 use crate::deferral::{self, Deferral};
+use crate::invitation::Reception;
 use crate::pacing::Pacer;
 use crate::roster::{self, Roster};
-use crate::{Flaw, Role, Service, Stream, TrustError};
+use crate::stream::Duplex;
+use crate::{Flaw, Role, Service, Stream, Traffic, TrustError};
 
 /// rustls asks the socket for 4 KiB at a time. This buffer makes that fewer system calls.
 const READ_BYTES: usize = 64 << 10;
@@ -68,7 +69,7 @@ fn buffered(socket: TcpStream, service: Service) -> Socket {
 pub struct Identity {
     client: TlsConnector,
     /// In the order of [`Service::ALL`].
-    servers: Vec<TlsAcceptor>,
+    servers: Vec<Arc<ServerConfig>>,
     roles: Vec<Role>,
     /// For a member of a roster: the file of its keys, and the [`roster::change_count`] of those whom it trusts.
     member: Option<(Vec<u8>, u64)>,
@@ -139,14 +140,14 @@ impl Identity {
             .with_client_auth_cert(vec![own.clone()], key.clone_key())?;
         // Every connection checks the certificates.
         client.resumption = Resumption::disabled();
-        let server = |service| -> Result<TlsAcceptor, rustls::Error> {
+        let server = |service| -> Result<Arc<ServerConfig>, rustls::Error> {
             let mut server = ServerConfig::builder_with_provider(provider.clone())
                 .with_protocol_versions(&[&TLS13])?
                 .with_client_cert_verifier(Arc::new(Clients { chain: chain.clone(), service }))
                 .with_single_cert(vec![own.clone()], key.clone_key())?;
             server.session_storage = Arc::new(NoServerSessionStorage {});
             server.send_tls13_tickets = 0;
-            Ok(Arc::new(server).into())
+            Ok(Arc::new(server))
         };
         let servers = Service::ALL.into_iter().map(server).collect::<Result<_, _>>()?;
         let parsed = ParsedCertificate::try_from(&own)?;
@@ -160,10 +161,37 @@ impl Identity {
     }
 
     /// Checks the server of a new connection, and shows it this process's certificate.
-    pub async fn connect(&self, socket: TcpStream, service: Service) -> io::Result<Stream> {
-        let connecting = self.client.connect(server_name(service.server()), buffered(socket, service));
+    pub async fn connect(&self, socket: TcpStream, service: Service, traffic: Traffic) -> io::Result<Stream> {
+        let wants_bypass = traffic == Traffic::Heavy && crate::socket::is_within_host(&socket);
+        let (server, reception) = (socket.peer_addr()?, wants_bypass.then(Reception::open).and_then(Result::ok));
+        match self.shake_hands(socket, service, reception).await {
+            Err(error) if bypass::is_refusal(&error) => {
+                self.shake_hands(crate::socket::connect(server, service).await?, service, None).await
+            }
+            result => result,
+        }
+    }
+
+    /// With a `reception`, it offers a [bypass](mod@bypass).
+    async fn shake_hands(
+        &self,
+        socket: TcpStream,
+        service: Service,
+        reception: Option<Reception>,
+    ) -> io::Result<Stream> {
+        let (name, socket) = (server_name(service.server()), buffered(socket, service));
+        let connecting = match reception {
+            Some(_) => self.client.with_alpn(vec![bypass::PROTOCOL.into()]).connect(name, socket),
+            None => self.client.connect(name, socket),
+        };
         match connecting.into_fallible().await {
-            Ok(stream) => Ok(Stream::encrypted(TlsStream::new(stream.into(), self.roster_changes()))),
+            Ok(stream) => {
+                let mut stream = TlsStream::new(stream.into(), self.roster_changes());
+                if let Some(reception) = reception {
+                    bypass::invite(&mut stream, reception).await?;
+                }
+                Ok(Stream::encrypted(stream))
+            }
             Err((error, _)) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 Err(io::Error::new(error.kind(), TrustError::Closed))
             }
@@ -174,8 +202,21 @@ impl Identity {
     /// The same for a client that has connected.
     pub fn accept(&self, socket: TcpStream, service: Service) -> Stream {
         let place = Service::ALL.iter().position(|known| *known == service).expect("all services are there");
-        let accepting = self.servers[place].accept(buffered(socket, service)).into_fallible();
-        Stream::accepted(Handshake { accepting, checked: self.roster_changes() })
+        let (config, checked) = (self.servers[place].clone(), self.roster_changes());
+        let is_within_host = crate::socket::is_within_host(&socket);
+        Stream::accepted(Box::pin(async move {
+            let mut greeting = LazyConfigAcceptor::new(Acceptor::default(), buffered(socket, service));
+            let greeted = (&mut greeting).await.map_err(|error| match greeting.take_io() {
+                Some(socket) => refused(error, socket),
+                None => error,
+            })?;
+            let config = if is_within_host { bypass::choose(&greeted.client_hello(), config) } else { config };
+            let accepting = greeted.into_stream(config).into_fallible();
+            let stream = accepting.await.map_err(|(error, socket)| refused(error, socket))?;
+            let mut stream = TlsStream::new(stream.into(), checked);
+            bypass::accept(&mut stream).await?;
+            Ok(stream)
+        }))
     }
 }
 
@@ -313,23 +354,6 @@ pub fn is_time_to_report() -> bool {
     is_time
 }
 
-/// A client whose certificate is not checked yet.
-pub struct Handshake {
-    accepting: FallibleAccept<Socket>,
-    /// Becomes [`TlsStream::checked`].
-    checked: Option<u64>,
-}
-
-impl Handshake {
-    /// Goes on with the check.
-    pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<TlsStream>> {
-        Poll::Ready(match ready!(Pin::new(&mut self.accepting).poll(context)) {
-            Ok(stream) => Ok(TlsStream::new(stream.into(), self.checked)),
-            Err((error, socket)) => Err(refused(error, socket)),
-        })
-    }
-}
-
 /// An encrypted connection whose certificates are checked.
 pub struct TlsStream {
     stream: tokio_rustls::TlsStream<Socket>,
@@ -338,11 +362,18 @@ pub struct TlsStream {
     /// Between the members of a roster: the [`roster::change_count`] at which the peer was last found there.
     checked: Option<u64>,
     pacer: Pacer,
+    /// It carries the data instead.
+    bypass: Option<UnixStream>,
 }
 
 /// The socket of a connection.
 pub fn socket(connection: &mut TlsStream) -> &mut TcpStream {
     &mut connection.stream.get_mut().0.get_mut().socket
+}
+
+/// Its [bypass](mod@bypass).
+pub fn bypass(connection: &mut TlsStream) -> Option<&mut UnixStream> {
+    connection.bypass.as_mut()
 }
 
 pub fn defer(connection: &mut TlsStream, deferral: Deferral) {
@@ -358,7 +389,7 @@ pub fn peer_has(connection: &TlsStream, role: Role) -> bool {
 
 impl TlsStream {
     fn new(stream: tokio_rustls::TlsStream<Socket>, checked: Option<u64>) -> Self {
-        TlsStream { stream, taken: 0, checked, pacer: Pacer::default() }
+        TlsStream { stream, taken: 0, checked, pacer: Pacer::default(), bypass: None }
     }
 
     /// Fails if the peer was removed from the roster. Nothing is read from it or written to it after that.
@@ -379,17 +410,28 @@ impl TlsStream {
         Ok(())
     }
 
+    /// What carries the data.
+    fn carrier(&mut self) -> Pin<&mut dyn Duplex> {
+        match &mut self.bypass {
+            Some(bypass) => Pin::new(bypass),
+            None => Pin::new(&mut self.stream),
+        }
+    }
+
     /// Completes a write when the socket has all of it, as for a socket itself. Otherwise the end of a message would
     /// stay here until the next one, because the writers do not flush. While a write waits, its writer must offer the
     /// same bytes again, perhaps with others after them: every writer that loses nothing does so.
     fn poll_sent(
         &mut self,
         context: &mut Context<'_>,
-        write: impl FnOnce(Pin<&mut tokio_rustls::TlsStream<Socket>>, &mut Context<'_>) -> Poll<io::Result<usize>>,
+        write: impl FnOnce(Pin<&mut dyn Duplex>, &mut Context<'_>) -> Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
         self.check_peer()?;
+        if self.bypass.is_some() {
+            return write(self.carrier(), context);
+        }
         if self.taken == 0 {
-            self.taken = ready!(write(Pin::new(&mut self.stream), context))?;
+            self.taken = ready!(write(self.carrier(), context))?;
         }
         ready!(Pin::new(&mut self.stream).poll_flush(context))?;
         self.pacer.on_written(&self.stream.get_ref().0.get_ref().socket, self.taken);
@@ -401,7 +443,7 @@ impl AsyncRead for TlsStream {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check_peer()?;
-        Poll::Ready(match ready!(Pin::new(&mut this.stream).poll_read(context, buffer)) {
+        Poll::Ready(match ready!(this.carrier().poll_read(context, buffer)) {
             // The peer's process was killed. Our messages have lengths, so a cut one is noticed.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
             result => result.map_err(|error| named(error, &this.stream.get_ref().0.get_ref().socket)),
@@ -427,11 +469,11 @@ impl AsyncWrite for TlsStream {
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().stream).poll_flush(context)
+        self.get_mut().carrier().poll_flush(context)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().stream).poll_shutdown(context)
+        self.get_mut().carrier().poll_shutdown(context)
     }
 }
 

@@ -2,10 +2,12 @@
 
 use std::time::SystemTime;
 
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
+use tokio_rustls::TlsAcceptor;
 
 use super::*;
 use crate::authority::Authority;
+use crate::invitation::Invitation;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -44,7 +46,7 @@ fn flaw(result: io::Result<()>) -> Option<TrustError> {
 async fn meet(client: &Identity, server: &Identity, service: Service) -> [Option<TrustError>; 2] {
     let [near, far] = sockets().await;
     let calls = async {
-        let mut stream = client.connect(near, service).await?;
+        let mut stream = client.connect(near, service, Traffic::Light).await?;
         stream.write_all(b"x").await?;
         stream.read_u8().await.map(drop)
     };
@@ -129,7 +131,7 @@ async fn a_server_that_only_closes_is_named() {
         far.read_buf(&mut Vec::with_capacity(4096)).await.unwrap();
         far.shutdown().await.unwrap();
     };
-    let (connected, ()) = tokio::join!(client.connect(near, Service::Channel), closes);
+    let (connected, ()) = tokio::join!(client.connect(near, Service::Channel, Traffic::Light), closes);
     assert_eq!(flaw(connected.map(drop)), Some(TrustError::Closed));
 }
 
@@ -140,7 +142,7 @@ async fn a_complete_write_has_left() {
     let [near, far] = sockets().await;
     let data = vec![7; 16 << 20];
     let sends = async {
-        let mut stream = identity.connect(near, Service::Channel).await.unwrap();
+        let mut stream = identity.connect(near, Service::Channel, Traffic::Light).await.unwrap();
         stream.write_all(&data).await.unwrap();
         stream
     };
@@ -169,7 +171,7 @@ async fn a_connection_within_a_host_stays_encrypted_whatever_the_client_offers()
         let far = far.into_std().unwrap();
         let wire = TcpStream::from_std(far.try_clone().unwrap()).unwrap();
         let mut served = server.accept(TcpStream::from_std(far).unwrap(), service);
-        let (connected, greeted) = tokio::join!(client.connect(near, service), served.write_u8(7));
+        let (connected, greeted) = tokio::join!(client.connect(near, service, Traffic::Light), served.write_u8(7));
         let (mut stream, ()) = (connected.unwrap(), greeted.unwrap());
         assert_eq!(stream.read_u8().await.unwrap(), 7);
 
@@ -180,4 +182,108 @@ async fn a_connection_within_a_host_stays_encrypted_whatever_the_client_offers()
         assert_eq!(&received, b"secret");
         assert!(!seen.windows(received.len()).any(|bytes| bytes == received), "{service}");
     }
+}
+
+/// A client with heavy traffic, its server, and the server's socket.
+async fn heavy(client: &Identity, server: &Identity, server_address: &str) -> io::Result<(Stream, Stream, TcpStream)> {
+    let listener = TcpListener::bind((server_address, 0)).await?;
+    let near = TcpStream::connect(listener.local_addr()?).await?;
+    let far = listener.accept().await?.0.into_std()?;
+    let wire = TcpStream::from_std(far.try_clone()?)?;
+    let mut served = server.accept(TcpStream::from_std(far)?, Service::Storage);
+    let (connected, checked) = tokio::join!(client.connect(near, Service::Storage, Traffic::Heavy), served.stranger());
+    Ok((connected?, checked.map(|_| served)?, wire))
+}
+
+#[tokio::test]
+async fn heavy_traffic_leaves_no_packets_only_within_a_host() {
+    let site = site();
+    let (client, server) = (identity(&site, Role::Host), identity(&site, Role::Storage));
+    // A client of the second address has the first one.
+    for (address, is_within_host) in [("127.0.0.1", true), ("127.0.0.2", false)] {
+        let (mut stream, mut served, wire) = heavy(&client, &server, address).await.unwrap();
+        stream.move_to_this_runtime().unwrap();
+        stream.write_u8(7).await.unwrap();
+        stream.shutdown().await.unwrap();
+        if is_within_host {
+            assert_eq!(wire.into_std().unwrap().peek(&mut [0]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        } else {
+            assert_eq!(wire.peek(&mut [0]).await.unwrap(), 1);
+        }
+        assert_eq!((served.read_u8().await.unwrap(), served.read(&mut [0]).await.unwrap()), (7, 0));
+        assert_eq!(served.is_within_host(), is_within_host);
+        assert_eq!([Role::Host, Role::Operator].map(|role| served.peer_lacks(role)), [false, true]);
+
+        let (data, mut received) = (Vec::from_iter((0..1 << 22).map(|at| (at % 251) as u8)), vec![0; 1 << 22]);
+        tokio::try_join!(served.write_all(&data), stream.read_exact(&mut received)).unwrap();
+        assert!(received == data);
+    }
+}
+
+#[tokio::test]
+async fn a_refused_client_gets_no_bypass() {
+    let site = site();
+    let refused = heavy(&identity(&site, Role::Arbiter), &identity(&site, Role::Storage), "127.0.0.1").await;
+    assert_eq!(flaw(refused.map(drop)), Some(TrustError::Ours(Flaw::Role)));
+}
+
+/// A server that knows only this protocol.
+fn server_with(identity: &Identity, protocol: &[u8]) -> TlsAcceptor {
+    let mut config = ServerConfig::clone(&identity.servers[0]);
+    config.alpn_protocols = vec![protocol.into()];
+    Arc::new(config).into()
+}
+
+/// Sends a 7 as heavy traffic.
+async fn send_heavy(client: &Identity, socket: TcpStream) -> io::Result<Stream> {
+    let mut stream = client.connect(socket, Service::Control, Traffic::Heavy).await?;
+    stream.write_u8(7).await.map(|()| stream)
+}
+
+#[tokio::test]
+async fn heavy_traffic_reaches_a_server_of_release_0_8_with_tls() {
+    let (host, listener) = (identity(&site(), Role::Host), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let serves = async {
+        let server = server_with(&host, WITHIN_HOST);
+        assert!(server.accept(listener.accept().await?.0).await.is_err());
+        let mut stream = server.accept(listener.accept().await?.0).await?;
+        assert_eq!(stream.get_ref().1.alpn_protocol(), None);
+        stream.read_u8().await
+    };
+    assert_eq!(tokio::try_join!(serves, send_heavy(&host, near)).unwrap().0, 7);
+}
+
+#[tokio::test]
+async fn a_connection_stays_with_tls_if_a_stranger_answers_the_invitation() {
+    let (host, [near, far]) = (identity(&site(), Role::Host), sockets().await);
+    let serves = async {
+        let mut stream = server_with(&host, bypass::PROTOCOL).accept(far).await?;
+        let mut guessed = Invitation([0; _]);
+        stream.read_exact(&mut [0; 16]).await?;
+        stream.read_exact(&mut guessed.0).await?;
+        guessed.0[23] ^= 1;
+        let _stranger = guessed.accept(&[])?;
+        stream.write_u8(0).await?;
+        assert_eq!(stream.read_u8().await?, 0);
+        stream.read_u8().await
+    };
+    assert_eq!(tokio::try_join!(serves, send_heavy(&host, near)).unwrap().0, 7);
+}
+
+#[tokio::test]
+async fn a_relayed_connection_stays_with_tls_although_each_end_is_within_its_host() {
+    let (host, [near, mut relays_near]) = (identity(&site(), Role::Host), sockets().await);
+    let (listener, relay) = (TcpListener::bind("127.0.0.2:0").await.unwrap(), TcpSocket::new_v4().unwrap());
+    relay.bind("127.0.0.2:0".parse().unwrap()).unwrap();
+    let mut relays_far = relay.connect(listener.local_addr().unwrap()).await.unwrap();
+    let mut served = host.accept(listener.accept().await.unwrap().0, Service::Control);
+    let relaying = tokio::spawn(async move { tokio::io::copy_bidirectional(&mut relays_near, &mut relays_far).await });
+    let (received, mut stream) = tokio::try_join!(served.read_u8(), send_heavy(&host, near)).unwrap();
+    assert_eq!((received, stream.is_within_host(), served.is_within_host()), (7, true, true));
+    // A bypass would outlast the relay.
+    relaying.abort();
+    assert!(relaying.await.is_err());
+    let _ = stream.write_u8(8).await;
+    assert!(served.read_u8().await.is_err());
 }

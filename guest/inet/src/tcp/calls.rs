@@ -190,14 +190,17 @@ impl Stack {
 
     /// Copies and removes received bytes. Returns 0 at the end of the stream.
     pub fn read(&mut self, id: Id, to: &mut [u8]) -> Result<usize> {
-        let count = self.peek(id, 0, to)?;
+        self.peek(id, 0, to).inspect(|count| self.consume(id, *count))
+    }
+
+    /// Removes bytes that [`peek`](Self::peek) has just returned from the offset 0.
+    pub fn consume(&mut self, id: Id, count: usize) {
         if count > 0 {
             let (connection, context) = self.parts(id);
             connection.consume(connection.skipped(context.options.urgent_inline) + count);
             connection.offer_room(context);
             if connection.owed.acks > 0 { self.settle(id) } else { self.charge(id) }
         }
-        Ok(count)
     }
 
     /// Before the machine ends: stops a listener, or makes a FIN follow a connection's data.

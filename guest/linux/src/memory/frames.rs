@@ -324,6 +324,17 @@ impl Frame {
         Some(if is_zero { frame } else { frame.cleared() })
     }
 
+    /// A frame with these bytes, and zeros behind them.
+    pub fn starting_with(bytes: &[u8]) -> Option<Self> {
+        let (frame, _) = Self::take()?;
+        // SAFETY: nothing else uses the frame.
+        let page = unsafe { core::slice::from_raw_parts_mut(frame.data(), PAGE as usize) };
+        let (start, rest) = page.split_at_mut(bytes.len());
+        start.copy_from_slice(bytes);
+        rest.fill(0);
+        Some(frame)
+    }
+
     /// A frame for a page table.
     pub fn table() -> Option<Self> {
         Some(Self::take()?.0.into_table())

@@ -654,10 +654,7 @@ impl Pages {
             if self.is_cached(index) {
                 continue;
             }
-            let frame = Frame::zeroed().ok_or(ENOMEM)?;
-            // SAFETY: at most one page, into a frame that nothing else uses.
-            unsafe { frame.data().copy_from(part.as_ptr(), part.len()) };
-            self.cache(index, frame);
+            self.cache(index, Frame::starting_with(part).ok_or(ENOMEM)?);
         }
         Ok(())
     }

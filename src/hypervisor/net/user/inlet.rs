@@ -84,13 +84,13 @@ mod tests {
     use lockstep_machine::machine::packets::Packets;
     use lockstep_machine::machine::safepoint::Safepoints;
     use lockstep_replication::output_gate::Protection;
+    use lockstep_transport::invitation::Reception;
 
     use super::*;
     use crate::execution::Network;
     use crate::net::port::Port;
     use crate::net::spec::{Backend, NetSpec};
     use crate::net::user::GUEST;
-    use crate::net::user::mailbox::handover::Reception;
     use crate::net::user::packet::{self, Flow};
 
     const ENTRY: Ipv4Addr = Ipv4Addr::new(198, 19, 0, 1);
@@ -112,8 +112,8 @@ mod tests {
         let woken = events.clone();
         port.set_waker(Box::new(move || woken.packets_wait()), Box::new(|| ()));
         let (plug, reception) = (Arc::new(Plug::new(port.clone(), ENTRY, 1).unwrap()), Reception::open().unwrap());
-        let inlet = port.inlets.add(reception.invitation.accept().unwrap(), &plug);
-        let entry = reception.take().unwrap();
+        let inlet = port.inlets.add(Mailbox::offer(reception.invitation).unwrap(), &plug);
+        let entry = Mailbox::take(reception).unwrap();
 
         let ((taken, numbers), guests_port) = (std::sync::mpsc::channel(), port.clone());
         let guest = std::thread::spawn(move || {

@@ -5,7 +5,7 @@
 //!
 //! The VM's process makes the memory, and [hands it over](handover). Each end checks whatever it finds there.
 
-pub mod handover;
+mod handover;
 
 use std::fs::File;
 use std::io;
@@ -169,6 +169,7 @@ impl Slot<'_> {
 #[cfg(test)]
 mod tests {
     use lockstep_machine::machine::packets::HEADER;
+    use lockstep_transport::invitation::Reception;
 
     use super::*;
 
@@ -179,8 +180,8 @@ mod tests {
     }
 
     fn both_ends() -> (Mailbox, Mailbox) {
-        let reception = handover::Reception::open().unwrap();
-        (reception.invitation.accept().unwrap(), reception.take().unwrap())
+        let reception = Reception::open().unwrap();
+        (Mailbox::offer(reception.invitation).unwrap(), Mailbox::take(reception).unwrap())
     }
 
     #[tokio::test]

@@ -149,7 +149,7 @@ async fn from_guest(socket: &Socket, stream: &TcpStream) -> Result<(), Broken> {
                 };
                 ready!(stream.poll_write_ready(context)).map_err(|_| Broken::Host)?;
                 match stream.try_write(&scratch[..count]) {
-                    Ok(written) => _ = stack.read(id, &mut scratch[..written]),
+                    Ok(written) => stack.consume(id, written),
                     Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                     Err(_) => return Poll::Ready(Err(Broken::Host)),
                 }

@@ -10,11 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bincode::{Decode, Encode};
+use bytes::Buf;
 use lockstep_machine::log::entry::LogPosition;
 use lockstep_machine::log::frame::{self, FrameKind};
 use lockstep_machine::machine::packets::Packets;
+use lockstep_transport::invitation::Invitation;
 use lockstep_transport::timer::Pulse;
-use lockstep_transport::{Service, Stream};
+use lockstep_transport::{Service, Stream, Traffic};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -22,7 +24,7 @@ use tokio::time::timeout;
 use super::docker_link::Block;
 use super::inlet::Inlet;
 use super::is_entry;
-use super::mailbox::handover::Invitation;
+use super::mailbox::Mailbox;
 use super::membership::is_member;
 use super::switch::{News, Plug, State};
 use crate::console_port::DialError;
@@ -131,9 +133,8 @@ impl Message {
             Message::Flush(position) => (FrameKind::StatusRequest, 0, 0, encode(position)?),
             Message::Durable(position) => (FrameKind::Status, 0, 0, encode(position)?),
         };
-        let mut bytes = Vec::new();
-        frame::encode(kind, number, count, &payload, &mut bytes).map_err(io::Error::other)?;
-        writer.write_all(&bytes).await?;
+        let header = frame::header(kind, number, count, [&payload, &[]]).map_err(io::Error::other)?;
+        writer.write_all_buf(&mut Buf::chain(&header[..], &payload[..])).await?;
         writer.flush().await
     }
 
@@ -176,8 +177,8 @@ pub(super) struct Opened {
 
 /// Opens a tunnel to a console port.
 pub(super) async fn open(host: &str) -> Result<Opened, TunnelError> {
-    let mut stream =
-        lockstep_transport::connect(host, Service::Control, OPEN_TIME).await.map_err(DialError::Connect)?;
+    let connected = lockstep_transport::connect_for(Traffic::Heavy, host, Service::Control, OPEN_TIME).await;
+    let mut stream = connected.map_err(DialError::Connect)?;
     let is_within_host = stream.is_within_host();
     let (reader, mut writer) = tokio::io::split(stream);
     let mut reader = Reader::new(reader);
@@ -258,7 +259,7 @@ async fn offer_mailbox(
     reader: &mut Reader<impl AsyncRead + Unpin>,
     writer: &mut (impl AsyncWrite + Unpin),
 ) -> Result<Option<Arc<Inlet>>, DialError> {
-    let Some(Ok(mailbox)) = invitation.map(|it| it.accept()) else { return Ok(None) };
+    let Some(Ok(mailbox)) = invitation.map(Mailbox::offer) else { return Ok(None) };
     Message::Offer.write(writer).await?;
     let Message::Accepted(is_taken) = Message::read(reader).await? else { return Err(DialError::NotLockstep) };
     Ok(is_taken.then(|| plug.port.inlets.add(mailbox, plug)))

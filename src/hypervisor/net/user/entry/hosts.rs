@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use lockstep_machine::machine::packets::Packets;
 use lockstep_os::task;
+use lockstep_transport::invitation::Reception;
 use lockstep_transport::timer::Pulse;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
@@ -23,7 +24,6 @@ use crate::console_port::wire::Reader;
 use crate::net::early::Outbound;
 use crate::net::port::Port;
 use crate::net::user::mailbox::Mailbox;
-use crate::net::user::mailbox::handover::Reception;
 use crate::net::user::tunnel::{self, ENTRY_HEARTBEAT, HEARTBEAT, Message, Opened, TunnelError};
 
 /// Stands for the console port of this process.
@@ -170,7 +170,7 @@ async fn exchange(
     Message::Hello { address: identity.address, token: identity.token, invitation }.write(&mut writer).await?;
     let mailbox = match (Message::read(&mut reader).await?, reception) {
         (Message::Offer, Some(reception)) => {
-            let mailbox = reception.take().ok();
+            let mailbox = Mailbox::take(reception).ok();
             Message::Accepted(mailbox.is_some()).write(&mut writer).await?;
             mailbox
         }
