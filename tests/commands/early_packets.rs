@@ -197,6 +197,7 @@ fn a_neighbour_that_nobody_restores_or_that_ends_holds_no_outputs() {
         signal(computers, "CONT", "agent");
         client.goes_on(computers);
     }
+    assert!(count_messages(computers, "the log of a neighbour, whose packets it has got") > 0, "its status was silent");
     for command in ["restart", "rm --force"] {
         Client::start(computers).is_protected(computers, &mut random);
         computers.run("you", &format!("lockstep {command} chain-front"));

@@ -115,6 +115,7 @@ pub(super) fn primary(
     join_waits_for: Option<String>,
 ) {
     use primary::State;
+    let neighbour = host.machine_log.as_ref().and_then(|log| log.outputs_wait_for());
     let waits_for = match protocol.state() {
         State::Waiting => Some(format!("a standby, to start the guest: {}", how_to_connect(host))),
         State::Claiming(_) | State::Asking(_) => Some(arbiter_answer(host)),
@@ -123,13 +124,9 @@ pub(super) fn primary(
             Some("the storage nodes to begin its log, to start the guest".into())
         }
         // The event log has already explained how to protect it.
-        State::Unprotected | State::Transferring => join_waits_for,
-        State::Preparing
-        | State::Protected
-        | State::Joining { .. }
-        | State::HandingOver { .. }
-        | State::HandedOver
-        | State::Stopped(_) => None,
+        State::Unprotected | State::Transferring => neighbour.or(join_waits_for),
+        State::Protected | State::Joining { .. } | State::HandingOver { .. } => neighbour,
+        State::Preparing | State::HandedOver | State::Stopped(_) => None,
     };
     let replica = protocol.common();
     let common = common(host, replica, true);

@@ -21,6 +21,9 @@ const FLUSH_PAUSE: Duration = Duration::from_millis(100);
 /// No more packets leave early while one is not durable after this time.
 const LATE: Duration = Duration::from_secs(1);
 
+/// What a replica waits for, in its status.
+pub(super) const NEIGHBOURS_LOG: &str = "the log of a neighbour, whose packets it has got";
+
 /// What a [`HostLog`] keeps for that.
 pub(super) struct Neighbours {
     resolver: Resolver,
@@ -102,6 +105,12 @@ impl HostLog {
     /// Whether early packets have waited too long for the nodes.
     pub(in crate::host) fn is_late(&self) -> bool {
         self.neighbours.oldest.is_some_and(|(end, since)| self.durable() < end && since.elapsed() >= LATE)
+    }
+
+    /// What all outputs wait for, if a neighbour's log has held them for long.
+    pub(in crate::host) fn outputs_wait_for(&self) -> Option<String> {
+        let since = (*self.neighbours.resolver.deciding_since.borrow())?;
+        (since.elapsed() >= LATE && !self.is_resolved()).then(|| NEIGHBOURS_LOG.into())
     }
 
     /// How the VM takes early packets, if this host writes its log.

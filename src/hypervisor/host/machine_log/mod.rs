@@ -12,13 +12,13 @@ mod floor;
 mod growth;
 mod pace;
 mod recent;
+mod recovery;
 pub mod replayer;
 mod resolver;
 pub(super) mod snapshots;
 pub mod stream;
 mod volume_snapshots;
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,13 +32,13 @@ use lockstep_os::task;
 use lockstep_replication::ReleaseOn;
 use lockstep_replication::dependencies::Fate;
 use lockstep_store::catalogue::Known;
+use lockstep_store::machine_log::Batch;
 use lockstep_store::machine_log::client::{Fenced, LogAccess, LogState, MachineLog, Progress};
 use lockstep_store::machine_log::configuration::Replicas;
 use lockstep_store::machine_log::relay::Relay;
 use lockstep_store::machine_log::snapshots::SnapshotRecord;
 use lockstep_store::machine_log::upkeep::Upkeep;
 use lockstep_store::machine_log::writer::{NodeProgress, Settings};
-use lockstep_store::machine_log::{Batch, Token};
 use tempfile::NamedTempFile;
 use tokio::sync::{OnceCell, mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
@@ -108,27 +108,13 @@ pub struct HostLog {
     /// Bytes of those entries that the nodes were not sent.
     unsent_bytes: usize,
     sent_at: Instant,
-    recovery: watch::Sender<Recovery>,
+    recovery: watch::Sender<recovery::Recovery>,
     /// When the last recovery began, until somebody has asked how long it took.
     recovering_since: Option<Instant>,
     cut: watch::Sender<cut::Findings>,
     relay: Relay,
     early: Arc<Early>,
     neighbours: early_packets::Neighbours,
-}
-
-/// How far the recovery of a machine is.
-#[derive(Clone, Copy, Debug, Default)]
-enum Recovery {
-    /// The end of its log is not known yet.
-    #[default]
-    Sealing,
-    /// Its volumes have not said yet how much of the log they depend on.
-    AskingVolumes,
-    /// Its snapshot is on its way.
-    Fetching { bytes: u64 },
-    /// The entries from `first` to below `end` are replayed.
-    Replaying { first: u64, end: u64 },
 }
 
 impl HostLog {
@@ -149,8 +135,9 @@ impl HostLog {
                 known.follow(CATALOGUE_PAUSE).await;
             }
         }));
+        let (is_full, deciding_since) = Default::default();
         let resolver =
-            resolver::Resolver { catalogue: catalogue.clone(), vm: vm.into(), timeout, is_full: Arc::default() };
+            resolver::Resolver { catalogue: catalogue.clone(), vm: vm.into(), timeout, is_full, deciding_since };
         let neighbours = early_packets::Neighbours::start(resolver, early.clone());
         let (log, progress, reported, state, steps, recent) = Default::default();
         HostLog {
@@ -216,88 +203,6 @@ impl HostLog {
             let news = log.recover(generation).await.map_or_else(News::Fenced, News::Ready);
             // The driver has gone if this fails.
             let _ = steps.send(news).await;
-            Ok(())
-        });
-    }
-
-    /// Recovers the log, for the host that has won `generation`. `entries`: this host has the machine and the log below
-    /// this number; `None`: it has nothing. [`News::Ready`] follows at the end.
-    pub fn recover(&mut self, generation: u64, entries: Option<u64>) {
-        (self.recovery, self.recovering_since) = (watch::Sender::default(), Some(Instant::now()));
-        let (recovery, cut) = (self.recovery.clone(), self.cut.clone());
-        // Any other host has the entries of all outputs itself, and its takeover needs no floor.
-        let needs_nodes = entries.is_none() || self.release_on == ReleaseOn::Quorum;
-        let mut volumes = self.disk.as_ref().map_or_else(Vec::new, |disk| disk.volumes());
-        self.start(move |catalogue, vm, steps| async move {
-            let (catalogue, vm) = (&catalogue, &vm);
-            let access = persist(move || async move {
-                let known = catalogue.get().await?;
-                known.renew().await?;
-                let access = LogAccess::open(&known, vm, Settings::default()).filter(|_| has_open_log(&known, vm));
-                access.ok_or_else(|| MachineLogError::None(vm.clone()))
-            });
-            let access = access.await?;
-            let recovered = if needs_nodes {
-                recovery.send_replace(Recovery::AskingVolumes);
-                // Another host may have created the hidden volume since this one opened the disk.
-                let newest = persist(|| catalogue.get()).await?.newest();
-                volumes
-                    .extend(newest.catalogue.volumes.get(&lockstep_store::layers::volume_of(vm)).map(|it| it.number));
-                let floor = floor::find(catalogue, access.log, &volumes, entries).await?;
-                recovery.send_replace(Recovery::Sealing);
-                access.recover_up_to(generation, floor).await
-            } else {
-                access.recover(generation).await.map(Some)
-            };
-            let log = match recovered {
-                Ok(Some(log)) => log,
-                Ok(None) => {
-                    tracing::error!("the log of `{vm}` may have lost durable entries: its nodes' disks are older ones");
-                    persist(|| catalogue.note_end(vm, generation)).await?;
-                    return Err(MachineLogError::None(vm.clone()));
-                }
-                Err(fenced) => {
-                    let _ = steps.send(News::Fenced(fenced)).await;
-                    return Ok(());
-                }
-            };
-            let end = log.recovered().end;
-            let first = match entries {
-                Some(entries) => entries,
-                // A boot may have ended the log just before this host claimed it.
-                None if !has_open_log(&catalogue.get().await?, vm) => return Err(MachineLogError::None(vm.clone())),
-                None => {
-                    match resolver::note_restore(&catalogue.get().await?, &log).await? {
-                        Ok(true) => {}
-                        Ok(false) => {
-                            tracing::error!("the log of `{vm}` lacks packets that a neighbour has kept");
-                            persist(|| catalogue.note_end(vm, generation)).await?;
-                            return Err(MachineLogError::None(vm.clone()));
-                        }
-                        Err(fenced) => {
-                            let _ = steps.send(News::Fenced(fenced)).await;
-                            return Ok(());
-                        }
-                    }
-                    let (file, record) = persist(|| newest_snapshot(&access, end, &recovery)).await?;
-                    let entry = record.entry;
-                    let is_doubtful = persist(|| cut::restore_may_meet_cut(&log, entry)).await?;
-                    cut.send_modify(|findings| findings.is_snapshot_doubtful = is_doubtful);
-                    let _ = steps.send(News::Snapshot(file, record)).await;
-                    entry
-                }
-            };
-            recovery.send_replace(Recovery::Replaying { first, end });
-            let token: Token = log.configuration().token();
-            let mut reader = access.read(token, log.configuration(), first, end);
-            while first < end
-                && let Some(batch) = reader.next().await?
-            {
-                if steps.send(News::Entries(batch)).await.is_err() {
-                    return Ok(());
-                }
-            }
-            let _ = steps.send(News::Ready(log)).await;
             Ok(())
         });
     }
@@ -420,27 +325,6 @@ impl HostLog {
         self.steps.is_some() || self.log.as_ref().is_some_and(|log| self.durable() < log.next())
     }
 
-    /// What a host that takes the machine over waits for, when it has executed the entries below this number.
-    pub(super) fn recovery_waits_for(&self, executed: u64) -> Option<String> {
-        match *self.recovery.borrow() {
-            _ if self.neighbours.is_deciding() => Some("the log of a neighbour, whose packets it has got".into()),
-            Recovery::AskingVolumes => Some("the storage nodes that keep its volumes".into()),
-            Recovery::Fetching { bytes } => Some(format!("its snapshot of {} MiB", bytes.div_ceil(1 << 20))),
-            Recovery::Replaying { first, end } if executed.max(first) < end => {
-                let per_cent = 100 * executed.saturating_sub(first) / (end - first);
-                Some(format!("the replay of its log: {per_cent} % of {} entries", end - first))
-            }
-            Recovery::Sealing | Recovery::Replaying { .. } => {
-                self.waits().then(|| "the storage nodes that keep the machine's log".into())
-            }
-        }
-    }
-
-    /// The time since the last recovery began; zero if this was asked before.
-    pub(super) fn take_recovery_time(&mut self) -> Duration {
-        self.recovering_since.take().map_or(Duration::ZERO, |since| since.elapsed())
-    }
-
     /// The log, if this host writes it.
     pub(super) fn written(&self) -> Option<&MachineLog> {
         self.log.as_ref()
@@ -526,11 +410,6 @@ impl Catalogue {
     }
 }
 
-/// Whether the VM has a log that can be continued. One that has ended is that of an earlier boot.
-fn has_open_log(known: &Known, vm: &str) -> bool {
-    known.newest().catalogue.logs.get(vm).is_some_and(|log| !log.has_ended)
-}
-
 /// Repeats `work` while the arbiter or the nodes do not answer. The machine cannot go on without them, and they may come
 /// back.
 async fn persist<T, F>(work: impl Fn() -> F) -> Result<T, MachineLogError>
@@ -569,22 +448,6 @@ fn boot_file(boot: &Boot) -> Result<(NamedTempFile, u64), MachineLogError> {
     LogWriter::new(file.reopen()?, boot)?.close()?;
     let bytes = file.as_file().metadata()?.len();
     Ok((file, bytes))
-}
-
-/// Gets the newest snapshot of a machine whose log ends at `end`.
-async fn newest_snapshot(
-    access: &LogAccess,
-    end: u64,
-    recovery: &watch::Sender<Recovery>,
-) -> Result<(NamedTempFile, SnapshotRecord), MachineLogError> {
-    let snapshots = access.snapshots().await?;
-    let newest = snapshots.into_iter().filter(|snapshot| snapshot.entry <= end).max_by_key(|snapshot| snapshot.entry);
-    let newest = newest.ok_or(MachineLogError::NoSnapshot)?;
-    recovery.send_replace(Recovery::Fetching { bytes: newest.bytes });
-    let file = snapshot_file()?;
-    let path: &Path = file.path();
-    access.fetch_snapshot(newest.entry, path).await?;
-    Ok((file, newest))
 }
 
 /// Waits for news of the machine log; forever without one. Cancelling the wait loses nothing.
@@ -633,7 +496,7 @@ async fn changed(progress: &mut Option<watch::Receiver<Progress>>) -> Progress {
 mod tests {
     use super::*;
 
-    fn host_log() -> HostLog {
+    pub fn host_log() -> HostLog {
         HostLog::new("vm", ReleaseOn::Quorum, "/register".parse().unwrap(), None, Arc::default(), Duration::ZERO)
     }
 
@@ -649,17 +512,6 @@ mod tests {
             log.send_if_due();
             assert_eq!(log.unsent_bytes, 0);
         }
-    }
-
-    #[tokio::test]
-    async fn a_restore_says_how_far_it_is() {
-        let log = host_log();
-        log.recovery.send_replace(Recovery::Fetching { bytes: 5 << 20 });
-        assert_eq!(log.recovery_waits_for(0).unwrap(), "its snapshot of 5 MiB");
-        log.recovery.send_replace(Recovery::Replaying { first: 100, end: 300 });
-        assert_eq!(log.recovery_waits_for(0).unwrap(), "the replay of its log: 0 % of 200 entries");
-        assert_eq!(log.recovery_waits_for(250).unwrap(), "the replay of its log: 75 % of 200 entries");
-        assert_eq!(log.recovery_waits_for(300), None);
     }
 
     #[tokio::test]

@@ -13,6 +13,7 @@ use lockstep_store::catalogue::{Known, Owner};
 use lockstep_store::machine_log::client::{Fenced, LogAccess, MachineLog};
 use lockstep_store::machine_log::probe::Probe;
 use lockstep_store::machine_log::writer::Settings;
+use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -108,6 +109,8 @@ pub(super) struct Resolver {
     pub timeout: Duration,
     /// Too few nodes of its log have room.
     pub is_full: Arc<AtomicBool>,
+    /// Since when it looks into positions that their senders have not reported.
+    pub deciding_since: watch::Sender<Option<Instant>>,
 }
 
 /// The generations of a neighbour's log and of its register, and since when they have lasted while the fault was the
@@ -131,6 +134,7 @@ impl Resolver {
                 task::any(async move { (position, resolver.decide_or_pin(position, &early).await) })
             };
             let mut decisions: JoinSet<_> = early.next_doubts().await.into_iter().map(resolve).collect();
+            self.deciding_since.send_replace(Some(Instant::now()));
             while let Some(decision) = decisions.join_next().await {
                 let (position, Some(fate)) = decision.expect("a decision does not panic") else { continue };
                 if fate.keeps(position.entry) == Some(false) {
@@ -138,6 +142,7 @@ impl Resolver {
                 }
                 early.change_dependencies(|dependencies| dependencies.keep(position.writer, fate.kept_below));
             }
+            self.deciding_since.send_replace(None);
         }
     }
 
