@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use lockstep_transport::Traffic;
 use lockstep_transport::timer::Pulse;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -578,7 +579,7 @@ impl Task {
                 lock(&detours).on_answer(node);
                 drop(received.send((answer, None)));
             };
-            NodeConnection::relayed_to(relay.map(|_| node), address, caller, received, |_| false)
+            NodeConnection::relayed_to(relay.map(|_| node), Traffic::Heavy, address, caller, received, |_| false)
         });
         self.retries.on_send(&request);
         let is_reserved = self.waiting.get(&request.id).is_some_and(|waiting| waiting.is_reserved);

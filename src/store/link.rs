@@ -12,14 +12,14 @@ use std::time::Duration;
 
 use lockstep_transport::accept::with_write_timeout;
 use lockstep_transport::deferral::Deferral;
-use lockstep_transport::features::Features;
-use lockstep_transport::{Service, Stream};
+use lockstep_transport::features::{Feature, Features};
+use lockstep_transport::{Service, Stream, Traffic};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::sync::mpsc;
-use tokio::task::AbortHandle;
-use tokio::time::sleep;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{sleep, timeout};
 
 use crate::catalogue::NodeRecord;
 use crate::machine_log::NodeId;
@@ -31,6 +31,8 @@ pub(crate) use progress::Progress;
 
 /// How long a node may take to accept a connection.
 const CONNECT_TIME: Duration = Duration::from_secs(1);
+/// How long a node may take to tell its state.
+pub const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause after a connection has failed.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Frames are sent together up to this many bytes.
@@ -78,12 +80,14 @@ impl<T: Serialize + Send + Sync + 'static> NodeConnection<T> {
         received: impl Fn(R, RawExtension) + Send + Sync + 'static,
         overtake: fn(&mut T) -> bool,
     ) -> Self {
-        Self::relayed_to(None, address, caller, received, overtake)
+        // Through a Unix socket, the answers of a machine log could not be deferred.
+        Self::relayed_to(None, Traffic::Light, address, caller, received, overtake)
     }
 
     /// The same. With a `target`, the node at `address` passes a client's connection on to that one.
     pub(crate) fn relayed_to<R: DeserializeOwned + Send + 'static>(
         target: Option<u64>,
+        traffic: Traffic,
         address: impl Fn() -> Option<String> + Send + Sync + 'static,
         caller: impl Fn(u64) -> Caller + Send + Sync + 'static,
         received: impl Fn(R, RawExtension) + Send + Sync + 'static,
@@ -96,7 +100,7 @@ impl<T: Serialize + Send + Sync + 'static> NodeConnection<T> {
         let own_deferral = deferral.clone();
         let keep = async move {
             for attempt in 1.. {
-                let failed = match connect(address()).await {
+                let failed = match connect(address(), traffic).await {
                     Ok(mut stream) => {
                         found_local.store(target.is_none() && stream.is_within_host(), Relaxed);
                         own_deferral.stop();
@@ -138,9 +142,9 @@ impl<T: Serialize + Send + Sync + 'static> NodeConnection<T> {
 }
 
 /// Connects to a node.
-async fn connect(address: Option<String>) -> io::Result<Stream> {
+async fn connect(address: Option<String>, traffic: Traffic) -> io::Result<Stream> {
     let address = address.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the node has no address"))?;
-    lockstep_transport::connect(address, Service::Storage, CONNECT_TIME).await
+    lockstep_transport::connect_for(traffic, address, Service::Storage, CONNECT_TIME).await
 }
 
 /// Asks the node at `address` for its state.
@@ -189,10 +193,17 @@ pub(crate) async fn room(node: &NodeRecord) -> Option<u64> {
 }
 
 /// What the node at `address` can do. `None`: it does not answer.
-pub(crate) async fn features(address: String) -> Option<Features> {
+async fn features(address: String) -> Option<Features> {
     let mut stream = call(Some(address), Caller::Version).await.ok()?;
     let (_, names, _) = read_extended::<String, String>(&mut stream).await.ok()?;
     Some(Features::parse(&names?))
+}
+
+/// Whether all these nodes answer in time, and have the feature.
+pub(crate) async fn all_have(nodes: impl IntoIterator<Item = &NodeRecord>, feature: Feature) -> bool {
+    let asked = nodes.into_iter().map(|node| timeout(NODE_TIMEOUT, features(node.address.clone())));
+    let answers = JoinSet::from_iter(asked).join_all().await;
+    answers.into_iter().all(|answer| answer.ok().flatten().is_some_and(|features| features.has(feature)))
 }
 
 /// How many clients of a volume are connected to a node. `None`: it does not answer.
@@ -220,7 +231,8 @@ pub(crate) async fn call_extended(
 ) -> io::Result<Stream> {
     let mut hello = Vec::new();
     put(&mut hello, &(Hello { format: FORMAT, caller }, extension));
-    let mut stream = connect(address).await?;
+    let traffic = if matches!(caller, Caller::Snapshots { .. }) { Traffic::Heavy } else { Traffic::Light };
+    let mut stream = connect(address, traffic).await?;
     stream.write_all(&hello).await?;
     Ok(stream)
 }

@@ -9,7 +9,6 @@ use std::{fmt, io};
 use bytes::Bytes;
 use lockstep_transport::features::Feature;
 use tokio::sync::Mutex;
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::catalogue::{Catalogue, Known, Owner, VolumeRecord, Writer};
@@ -18,7 +17,6 @@ use crate::chain::snapshots::{LOG_PREFIX, Snapshot};
 use crate::chain::storage::{BLOCK_BYTES, Change, Version};
 use crate::client::ChainVolume;
 use crate::link;
-use crate::placement::NODE_TIMEOUT;
 
 /// How long a replay waits for one read, unless its host takes the machine over.
 pub const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -64,12 +62,7 @@ pub fn referring_log(catalogue: &Catalogue, volume: &VolumeRecord) -> Option<u64
 
 /// Whether all nodes answer, and could replay a log that refers to snapshots.
 pub async fn are_supported(catalogue: &Catalogue) -> bool {
-    let mut asked = JoinSet::new();
-    for node in catalogue.nodes.values() {
-        let answer = timeout(NODE_TIMEOUT, link::features(node.address.clone()));
-        asked.spawn(async move { answer.await.ok()? });
-    }
-    asked.join_all().await.into_iter().all(|features| features.is_some_and(|it| it.has(Feature::LOG_SNAPSHOTS)))
+    link::all_have(catalogue.nodes.values(), Feature::LOG_SNAPSHOTS).await
 }
 
 /// Makes a snapshot of the volume with this number. After an error, it may exist all the same.

@@ -1,19 +1,15 @@
 //! Chooses the nodes of a new volume.
 
-use std::time::Duration;
-
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::catalogue::{Catalogue, NodeRecord};
 use crate::chain::config::NodeId;
-use crate::link;
+use crate::link::{self, NODE_TIMEOUT};
 use crate::wire::{DiskHealth, NodeState};
 
 /// The number of copies, if the user does not name the nodes.
 pub const COPIES: usize = 3;
-/// How long a node may take to tell its state.
-pub const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of a node, and the condition of its disk. `None`: it does not answer.
 pub async fn health_of(node: &NodeRecord) -> Option<(NodeState, DiskHealth)> {

@@ -62,6 +62,7 @@ declare! {
         START_FROM_ONE_COPY = "start-from-one-copy", "the start of a volume from one copy";
         TRIALS = "trials", "trials of its speed";
         LOG_SNAPSHOTS = "log-snapshots", "snapshots of volumes for machine logs";
+        CHAIN_HANDOVER = "chain-handover", "a new order of a chain";
     }
 }
 

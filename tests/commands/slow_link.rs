@@ -1,6 +1,7 @@
 //! Tests that bulk data on a slow link costs no VM its primary or its backup, and no volume a copy.
 //! `scripts/campaign link` sets the variables for other links and more data.
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use serde_json::{Value, json};
@@ -34,15 +35,15 @@ impl Site {
         }
     }
 
-    /// The generations of both VMs once they are protected, and the volume's epoch. Each loss raises one of them.
+    /// The generations of both VMs once they are protected, and the volume's memberships. Each loss changes one of them.
     #[track_caller]
-    fn generations(&self) -> [u64; 3] {
+    fn generations(&self) -> ([u64; 2], BTreeSet<String>) {
         let is_protected = |vm: &Value| vm["condition"] == "protected";
         let vms =
             eventually("the VMs are protected", || Some(self.ask("vms")).filter(|it| it.iter().all(is_protected)));
         let volume = self.ask("volume status data");
-        [&vms[0]["generation"], &vms[1]["generation"], &volume[0]["volume"]["chain"]["epoch"]]
-            .map(|it| it.as_u64().unwrap())
+        let members = volume[0]["volume"]["chain"]["members"].as_array().unwrap().iter().map(Value::to_string);
+        ([0, 1].map(|vm| vms[vm]["generation"].as_u64().unwrap()), members.collect())
     }
 
     /// A counter of a host's link.
@@ -54,14 +55,14 @@ impl Site {
     /// Runs a command that may replace so many of `bulk`'s backups. Returns its output, and the MiB that `a` has sent.
     #[track_caller]
     fn survives(&self, command: &str, new_backups: u64) -> (String, u64) {
-        let ([bulk, other, epoch], before, began) = (self.generations(), self.mib("a", SENT), Instant::now());
+        let (([bulk, other], members), before, began) = (self.generations(), self.mib("a", SENT), Instant::now());
         let output = self.0.run("you", command);
         let (took, after) = (began.elapsed(), self.generations());
         let sent = self.mib("a", SENT) - before;
         println!("{sent} MiB sent in {took:.1?}: {command}");
         assert_eq!(
             after,
-            [bulk + new_backups, other, epoch],
+            ([bulk + new_backups, other], members),
             "{}",
             self.0.run("you", "lockstep events bulk; lockstep events other")
         );

@@ -17,7 +17,8 @@ use lockstep_spec::mounts::NamedVolume;
 use lockstep_store::catalogue::{Known, NodeRecord, SizedBy};
 use lockstep_store::growth::INITIAL_BYTES;
 use lockstep_store::link;
-pub use lockstep_store::placement::{COPIES, NODE_TIMEOUT, health_of, least_used, unreachable};
+pub use lockstep_store::link::NODE_TIMEOUT;
+pub use lockstep_store::placement::{COPIES, health_of, least_used, unreachable};
 use lockstep_store::wire::NodeState;
 use tokio::time::{sleep, timeout};
 

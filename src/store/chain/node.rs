@@ -6,8 +6,10 @@
 //! | `copying` | copies the volume to a node that was added |
 //! | `serving` | answers clients |
 //! | `notes` | writes the notes of the volume's lineage |
+//! | `handover` | moves another member to the head |
 
 mod copying;
+mod handover;
 mod notes;
 mod passing;
 mod serving;
@@ -24,6 +26,7 @@ use super::lineage::LogMark;
 use super::message::{Envelope, Message, Reply, Request};
 use super::snapshots::Snapshots;
 use super::storage::{Command, Contents, Event, Uncommitted, Version, View};
+use handover::Handover;
 use notes::Notes;
 use passing::Passing;
 use serving::Serving;
@@ -228,6 +231,7 @@ pub struct Node {
     serving: Serving,
     /// See [`Node::keep_lineage`].
     notes: Option<Notes>,
+    handover: Option<Handover>,
 }
 
 impl Node {
@@ -252,6 +256,7 @@ impl Node {
             passing: Passing::new(contents.last),
             serving: Serving::default(),
             notes: None,
+            handover: None,
         }
     }
 
@@ -344,6 +349,7 @@ impl Node {
         if self.takes_part(now) {
             self.advance(now, out);
         }
+        self.continue_handover(now, out);
         self.answer_reads(now, out);
     }
 
@@ -378,7 +384,7 @@ impl Node {
         if config.epoch <= self.config.epoch {
             return;
         }
-        self.config = config;
+        let before = std::mem::replace(&mut self.config, config);
         if self.config.blocks > self.settings.blocks {
             self.settings.blocks = self.config.blocks;
             out.push(Action::Store(Command::Grow { blocks: self.config.blocks }));
@@ -389,7 +395,9 @@ impl Node {
         self.passing.on_epoch();
         self.serving.on_epoch();
         let member = self.config.member(self.me);
-        if member.is_some_and(|member| self.standing.since() == Some(member.since)) {
+        if member.is_some_and(|member| self.standing.since() == Some(member.since))
+            && self.keeps_place(now, &before, out)
+        {
             return self.write_owed_branch(now, out);
         }
         self.leave(out);

@@ -1,6 +1,6 @@
 //! Writes each change of a volume's chain, and each doubt about the node's copy, to the log of the node.
 
-use crate::chain::config::Config;
+use crate::chain::config::{Config, Member};
 use crate::chain::lineage::Doubt;
 
 /// See the module.
@@ -11,14 +11,23 @@ pub(super) struct ChainLogger {
     pub wanted: usize,
     /// The newest epoch that is in the log, or that was there before this process.
     epoch: u64,
+    /// The members of that chain, in the order of their numbers.
+    members: Vec<Member>,
     /// The last chain that this node's manager has proposed, and why.
     proposed: Option<(Config, String)>,
     has_doubt: bool,
 }
 
+fn sorted_members(chain: &Config) -> Vec<Member> {
+    let mut members = chain.members.clone();
+    members.sort_by_key(|member| member.node);
+    members
+}
+
 impl ChainLogger {
     pub fn new(name: &str, wanted: usize, chain: &Config) -> Self {
-        ChainLogger { name: name.into(), wanted, epoch: chain.epoch, proposed: None, has_doubt: false }
+        let members = sorted_members(chain);
+        ChainLogger { name: name.into(), wanted, epoch: chain.epoch, members, proposed: None, has_doubt: false }
     }
 
     pub fn on_proposal(&mut self, chain: Config, reason: String) {
@@ -49,8 +58,9 @@ impl ChainLogger {
         self.epoch = self.epoch.max(chain.epoch);
         let (name, epoch, copies, wanted) = (&self.name, chain.epoch, chain.copies(), self.wanted);
         let text = format!("volume `{name}` has {copies} of {wanted} copies, in the chain `{chain}`: {reason}");
+        let keeps_members = std::mem::replace(&mut self.members, sorted_members(chain)) == self.members;
         // The chain of a new volume takes one epoch for its first node, and two for each further one.
-        if epoch + 1 == (chain.members.len() + copies) as u64 {
+        if keeps_members || epoch + 1 == (chain.members.len() + copies) as u64 {
             tracing::info!(epoch, "{text}");
         } else {
             tracing::warn!(epoch, "{text}");

@@ -2,7 +2,8 @@
 //! and the volume's manager with the arbiter.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use tokio::task::spawn_blocking;
 use super::calm::Calm;
 use super::commands::{Commands, Memory};
 use super::history::ChainLogger;
+use super::writer::{self, Origin, Writer};
 use super::{ExtendedFrame, Shared};
 use crate::blocks::access::StoredVolume;
 use crate::blocks::error::StoreError;
@@ -26,7 +28,7 @@ use crate::chain::node::{Action, Input, Node, Settings, Standing, Status};
 use crate::chain::pieces;
 use crate::chain::slowness::Judge;
 use crate::chain::snapshots::Snapshots;
-use crate::chain::storage::{self, BLOCK_BYTES, Command, Storage, Version, View};
+use crate::chain::storage::{self, BLOCK_BYTES, Change, Command, Storage, Version, View};
 use crate::chain::window::Window;
 use crate::clock::boot_clock_ns;
 use crate::extents;
@@ -64,6 +66,8 @@ pub enum Event {
     Status(NodeId, Status),
     /// The same, passed on by a third node.
     Relayed(NodeId, Status),
+    /// In this epoch, the chain can begin at this member instead.
+    Handover(u64, NodeId),
     /// This node keeps the volume no more.
     End,
 }
@@ -75,6 +79,8 @@ type Asker = (mpsc::UnboundedSender<(Answer, Memory)>, Memory);
 pub struct Asked {
     /// The request.
     pub request: Request,
+    /// Where its client runs.
+    pub origin: Origin,
     /// The part of a machine log on which a change depends.
     pub log_mark: Option<LogMark>,
     /// Memory for the data of the request, or of its answer.
@@ -104,7 +110,7 @@ pub struct Member {
     /// How many places in the chain this node has taken. A read that began in an earlier one gets no answer: it may
     /// have seen changes that will not be committed.
     places: Arc<AtomicU64>,
-    has_writer: Arc<AtomicBool>,
+    writer: Writer,
     /// The last report, and when it was sent, ns.
     reported: Option<(Status, u64)>,
     /// The reports of the other nodes.
@@ -157,7 +163,7 @@ impl Member {
             events,
             asked: BTreeMap::new(),
             places: Arc::default(),
-            has_writer: Arc::default(),
+            writer: Writer::default(),
             reported: None,
             reports: mpsc::unbounded_channel(),
             mark: watch::Sender::default(),
@@ -173,10 +179,6 @@ impl Member {
 
     pub(super) fn copy(&self) -> watch::Receiver<CopyState> {
         self.copy.subscribe()
-    }
-
-    pub(super) fn has_writer(&self) -> Arc<AtomicBool> {
-        self.has_writer.clone()
     }
 
     pub(super) fn reports(&self) -> mpsc::UnboundedSender<Report> {
@@ -217,16 +219,22 @@ impl Member {
                     self.is_managing = false;
                     if let Some(chain) = chain {
                         self.history.on_chain(&chain);
+                        self.node.on_proposal_answered(chain.epoch);
                         self.on(Input::Config(chain), None);
                     }
                 }
                 Some(Event::Status(node, status)) => self.on_report((node, status, None)),
                 Some(Event::Relayed(node, status)) => self.manager.on_relayed(boot_clock_ns(), node, status),
+                Some(Event::Handover(epoch, to)) => {
+                    self.node.begin_handover(boot_clock_ns(), epoch, to);
+                    self.on(Input::Tick, None);
+                }
                 Some(Event::End) | None => {
                     self.shared.copy_slots().request(self.number, None);
                     return self.commands.end().await;
                 }
             }
+            self.propose_handover();
         }
     }
 
@@ -256,6 +264,7 @@ impl Member {
             | Event::Nodes(_)
             | Event::Managed(_)
             | Event::Relayed(..)
+            | Event::Handover(..)
             | Event::End => self.calm.end(),
         }
     }
@@ -308,7 +317,12 @@ impl Member {
     }
 
     fn on_request(&mut self, asked: Asked) {
-        let Asked { request, log_mark, memory, answers } = asked;
+        let Asked { request, origin, log_mark, memory, answers } = asked;
+        if let Wish::Change { change: Change::Write { data, .. }, .. } = &request.wish
+            && let Some(address) = self.writer.on_write(boot_clock_ns(), origin, data.len() as u64)
+        {
+            self.follow_writer(address);
+        }
         if request.asks_for_chain() {
             self.manager.on_wait(boot_clock_ns());
             self.shared.trials.tell(Judge::on_wait);
@@ -321,6 +335,27 @@ impl Member {
         self.node.set_promised(self.shared.keeps_promise(self.number, self.node.config(), &request));
         self.node.set_log_mark(log_mark);
         self.on(Input::Request(request), for_data);
+    }
+
+    /// Has the chain begin at this address, if a member is there.
+    fn follow_writer(&self, address: IpAddr) {
+        let (known, chain, events) = (self.shared.known.clone(), self.node.config().clone(), self.events.clone());
+        let Some(to) = writer::better_head(&known.newest().catalogue, &chain, address) else { return };
+        tokio::spawn(async move {
+            if writer::may_reorder(&known, &chain).await {
+                let _ = events.send(Event::Handover(chain.epoch, to));
+            }
+        });
+    }
+
+    fn propose_handover(&mut self) {
+        let next = if self.is_managing { None } else { self.node.take_next_chain(boot_clock_ns()) };
+        let Some((next, until_ns)) = next else { return };
+        let (number, chain) = (self.number, self.node.config().clone());
+        self.history.on_proposal(next.clone(), "it begins on the host of its writer".into());
+        self.manage(move |catalogue| {
+            catalogue.change_chain(number, &chain, if boot_clock_ns() < until_ns { &next } else { &chain }.clone())
+        });
     }
 
     /// Gives the state machine an input, and does what it says. `memory` is for the input's data.
@@ -514,7 +549,7 @@ impl Member {
         self.mark.borrow().inspect(|(mark, _)| self.manager.set_mark(*mark));
         let catalogue = &self.shared.known.newest().catalogue;
         catalogue.choice(self.number).inspect(|choice| self.manager.set_choice(choice));
-        self.manager.set_culprits(catalogue.opinions.culprits(), self.has_writer.load(SeqCst));
+        self.manager.set_culprits(catalogue.opinions.culprits(), self.writer.is_on_this_host());
     }
 
     fn read_mark(&mut self) {

@@ -17,6 +17,7 @@
 //! | `promises` | promises room to clients whose writes complete early |
 //! | `proposals` | writes the changes of all chains to the catalogue, in batches |
 //! | `trials` | tries the speed of the other nodes |
+//! | [`writer`] | finds out where a volume's writer runs |
 //! | [`serve`] | accepts connections of other nodes and of clients |
 //! | [`export`] | a volume as NBD clients get it |
 //! | [`repair`] | finds damaged blocks, and gets them from other nodes |
@@ -44,10 +45,11 @@ mod proposals;
 pub mod repair;
 pub mod serve;
 mod trials;
+pub mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
@@ -200,8 +202,6 @@ struct Running {
     reports: mpsc::UnboundedSender<Report>,
     state: watch::Receiver<VolumeState>,
     copy: watch::Receiver<CopyState>,
-    /// Whether the last change has come from a client on this host.
-    has_writer: Arc<AtomicBool>,
     task: JoinHandle<()>,
 }
 
@@ -225,11 +225,6 @@ impl Shared {
     /// Gives a volume's task an event. `false`: this node does not keep the volume.
     fn tell(&self, volume: u64, event: Event) -> bool {
         self.volumes().get(&volume).is_some_and(|running| running.events.send(event).is_ok())
-    }
-
-    /// A client, on this host or another one, asks for a change of a volume.
-    fn note_writer(&self, volume: u64, is_local: bool) {
-        self.volumes().get(&volume).inspect(|running| running.has_writer.store(is_local, SeqCst));
     }
 
     /// Gives a volume's task the report of another node.
@@ -354,7 +349,10 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
     let asked = shared.clone();
     let ask = move |volume, request, answers| {
         // The client limits what it has under way. It asks again if this node does not keep the volume.
-        asked.tell(volume, Event::Request(Asked { request, log_mark: None, memory: None, answers }));
+        asked.tell(
+            volume,
+            Event::Request(Asked { request, origin: writer::Origin::ThisHost, log_mark: None, memory: None, answers }),
+        );
     };
     let local = LocalNode { node: me, ask: Arc::new(ask) };
     let exports = watch::Sender::default();
@@ -550,10 +548,9 @@ impl Shared {
         let new = move || Member::new(shared, &record, storage, commands, own_events);
         let member = spawn_blocking(new).await.expect("opening does not panic")?;
         let (state, copy, reports) = (member.state(), member.copy(), member.reports());
-        let has_writer = member.has_writer();
         let task = tokio::spawn(member.run(inbox));
         let mut volumes = self.volumes.write().unwrap_or_else(PoisonError::into_inner);
-        volumes.insert(volume.number, Running { events, reports, state, copy, has_writer, task });
+        volumes.insert(volume.number, Running { events, reports, state, copy, task });
         Ok(())
     }
 }

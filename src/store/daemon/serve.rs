@@ -1,6 +1,7 @@
 //! Accepts connections of other nodes and of clients.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use tokio::time::sleep;
 use super::commands::Memory;
 use super::export::{self, Export};
 use super::member::{Asked, Event};
+use super::writer::Origin;
 use super::{Shared, intake, overtake, promises, trials};
 use crate::blocks::error::StoreError;
 use crate::blocks::repair::DamagedBlock;
@@ -56,13 +58,13 @@ pub(super) async fn serve(listener: Listener, shared: Arc<Shared>, exports: watc
     let mut acceptor = Acceptor::new("storage nodes and their clients");
     let mut clients = JoinSet::new();
     let mut nodes: BTreeMap<NodeId, FromNode> = BTreeMap::new();
-    let greet = |stream, _| async move {
+    let greet = |stream, from: SocketAddr| async move {
         let mut stream = BufReader::new(stream);
         let (hello, about, _) = read_with_raw_extension::<Hello>(&mut stream).await.ok()?;
-        ACCEPTED.contains(&hello.format).then_some((hello.caller, about, stream))
+        ACCEPTED.contains(&hello.format).then_some((hello.caller, about, stream, from))
     };
     loop {
-        let (caller, about, stream) = tokio::select! {
+        let (caller, about, stream, from) = tokio::select! {
             accepted = acceptor.next(|| listener.accept(), greet) => accepted,
             Some(_) = clients.join_next() => continue,
         };
@@ -102,7 +104,7 @@ pub(super) async fn serve(listener: Listener, shared: Arc<Shared>, exports: watc
                 connected.retain(|_, token| Arc::strong_count(token) > 1);
                 let (shared, token) = (shared.clone(), connected.entry(volume).or_default().clone());
                 clients.spawn(async move {
-                    log(serve_client(stream, volume, &shared).await);
+                    log(serve_client(stream, from, volume, &shared).await);
                     drop(token);
                 });
             }
@@ -265,8 +267,13 @@ async fn relay(client: Connection, address: Option<String>, caller: Caller) -> R
     Ok(())
 }
 
-async fn serve_client(mut stream: Connection, volume: u64, shared: &Shared) -> Result<(), FrameError> {
-    let is_local = stream.get_mut().is_within_host();
+async fn serve_client(
+    mut stream: Connection,
+    from: SocketAddr,
+    volume: u64,
+    shared: &Shared,
+) -> Result<(), FrameError> {
+    let origin = if stream.get_mut().is_within_host() { Origin::ThisHost } else { Origin::Address(from.ip()) };
     let (mut reader, writer) = split(stream);
     let (answers, ready) = mpsc::unbounded_channel();
     let reading = async {
@@ -299,7 +306,6 @@ async fn serve_client(mut stream: Connection, volume: u64, shared: &Shared) -> R
             let memory = if let Wish::Change { change, .. } = &request.wish
                 && let Some(bytes) = intake::bytes_of_change(change)
             {
-                shared.note_writer(volume, is_local);
                 let permit = shared.intake.admit(bytes).await;
                 // The chain refuses the others.
                 if !change.needs_space() && shared.store.is_exhausted() {
@@ -310,7 +316,9 @@ async fn serve_client(mut stream: Connection, volume: u64, shared: &Shared) -> R
             } else {
                 take(&shared.memory_for_clients, bytes).await
             };
-            if !shared.tell(volume, Event::Request(Asked { request, log_mark, memory, answers: answers.clone() })) {
+            if !shared
+                .tell(volume, Event::Request(Asked { request, origin, log_mark, memory, answers: answers.clone() }))
+            {
                 refuse(Refusal::NotNow);
             }
         }

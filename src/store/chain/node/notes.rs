@@ -13,7 +13,7 @@ pub(super) struct Notes {
     pub since: u64,
     /// Whether other nodes keep the volume too. Otherwise nobody would compare copies.
     is_shared: bool,
-    /// The newest change of a client that this process has ordered.
+    /// The newest change of a client that this process has ordered, or a later record that it has inherited as the head.
     pub changed: Version,
     /// The newest such change that a client was told is flushed.
     confirmed: Version,
@@ -82,9 +82,21 @@ impl Node {
     }
 
     fn write_note(&mut self, now: u64, note: Note, out: &mut Vec<Action>) {
-        let Some(notes) = &mut self.notes else { return };
-        notes.sync_at = notes.is_shared.then_some(now + self.settings.lease_ns);
-        self.append(now, note.record(self.passing.last, self.config.epoch, self.clients.generation), out);
+        if self.notes.is_some() {
+            self.flush_notes_soon(now);
+            self.append(now, note.record(self.passing.last, self.config.epoch, self.clients.generation), out);
+        }
+    }
+
+    /// This node has become the head. The last one's notes may not be flushed, and a client may yet flush its changes.
+    pub(super) fn inherit_notes(&mut self, now: u64) {
+        self.flush_notes_soon(now);
+        self.notes.iter_mut().for_each(|notes| notes.changed = self.passing.last);
+    }
+
+    fn flush_notes_soon(&mut self, now: u64) {
+        let at = now + self.settings.lease_ns;
+        self.notes.iter_mut().for_each(|notes| notes.sync_at = notes.is_shared.then_some(at));
     }
 
     /// The volume goes on from this node's newest record.

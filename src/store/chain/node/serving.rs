@@ -68,9 +68,16 @@ impl Serving {
     }
 
     pub fn refuse_all(&mut self, out: &mut Vec<Action>) {
-        let changes = self.changes.drain(..).map(|change| (change.client, change.id));
-        let reads = self.reads.drain(..).map(|read| (read.client, read.id));
-        out.extend(changes.chain(reads).map(|(client, id)| refusal(client, id, Refusal::NotNow)));
+        self.refuse_changes(out);
+        out.extend(self.reads.drain(..).map(|read| refusal(read.client, read.id, Refusal::NotNow)));
+    }
+
+    pub fn refuse_changes(&mut self, out: &mut Vec<Action>) {
+        out.extend(self.changes.drain(..).map(|change| refusal(change.client, change.id, Refusal::NotNow)));
+    }
+
+    pub fn has_changes(&self) -> bool {
+        !self.changes.is_empty()
     }
 
     pub fn is_any_full(&self) -> bool {
@@ -146,6 +153,7 @@ impl Node {
                 return Err(Refusal::NotNow);
             }
             Wish::Change { .. } | Wish::Flush if newest < answered => return Err(Refusal::Lost { answered, newest }),
+            Wish::Change { .. } | Wish::Flush if self.hold(client, id)? => {}
             Wish::Flush => self.wait_for(client, id, true, out),
             Wish::Change { change, stable } => {
                 if id == 0 || id > newest {

@@ -1,6 +1,7 @@
 //! Tests the chain protocol: the real state machines in a simulated world, and under a model checker.
 
 mod disk;
+mod handovers;
 mod history;
 mod links;
 mod liveness;

@@ -5,6 +5,7 @@ mod damage;
 mod failed_flush;
 #[path = "../failing_disk/mod.rs"]
 mod failing_disk;
+mod handover;
 mod holes;
 mod machine_logs;
 mod many_volumes;

@@ -110,17 +110,25 @@ pub struct Store {
 
 impl Store {
     pub fn start() -> Self {
+        Self::start_on(["127.0.0.1"; 3])
+    }
+
+    pub fn start_on(hosts: [&str; 3]) -> Self {
         let arbiter: Arc<Arbiter> = Arc::default();
         let mut store = Store { arbiter, nodes: Vec::new() };
-        (0..3).for_each(|_| store.add());
+        hosts.into_iter().for_each(|host| store.add_on(host));
         store
     }
 
     /// Starts another node.
     pub fn add(&mut self) {
+        self.add_on("127.0.0.1");
+    }
+
+    fn add_on(&mut self, host: &str) {
         let id = self.nodes.len() as u32 + 1;
         let mut node = Node { id, data: TempDir::new().unwrap(), runtime: None };
-        node.start(self.arbiter.clone());
+        node.start_at(format!("{host}:0"), self.arbiter.clone());
         self.nodes.push(node);
     }
 

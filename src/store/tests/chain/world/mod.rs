@@ -2,6 +2,7 @@
 
 mod clients;
 mod faults;
+mod handovers;
 mod images;
 mod managers;
 mod power;
@@ -96,6 +97,8 @@ pub enum Bug {
     OutagesIgnored,
     /// A client returns to a direct link as soon as that answers, however often it has failed.
     DetourWithoutProbation,
+    /// A node that is overtaken takes its records for committed, and stays.
+    OvertakenStays,
 }
 
 /// The nodes of a schedule with random faults.
@@ -141,6 +144,7 @@ enum What {
     // `None`: the node does not reach the arbiter.
     Propose { node: NodeId, process: u64, after: u64, config: Option<Config>, reporters: Vec<(NodeId, u64)> },
     Slowness(slowness::Step),
+    Handover { is_abrupt: bool },
     Fault,
     DiskFault,
     Start(NodeId),
@@ -433,6 +437,7 @@ impl World {
                 self.on_proposed(node, process);
             }
             What::Slowness(step) => self.on_slowness(step),
+            What::Handover { is_abrupt } => self.hand_over(is_abrupt),
             What::Fault => self.fault(),
             What::DiskFault => self.disk_fault(),
             What::Start(node) => self.start(node),
@@ -461,6 +466,8 @@ impl World {
             } else {
                 "another node is removed"
             });
+        } else if before.head() != self.register.head() {
+            self.fact("another member becomes the head");
         } else if new == old {
             self.fact("a node has copied the volume");
         }
@@ -522,6 +529,9 @@ impl World {
         let simulated = self.nodes.get_mut(&id).unwrap();
         let Some(node) = &mut simulated.node else { return };
         let epoch = node.config().epoch;
+        if self.bug == Bug::OvertakenStays {
+            handovers::commit_if_overtaken(node, (id, now), &input, &mut out);
+        }
         node.on(now, input, &mut out);
         if self.bug == Bug::UncommittedDropped && node.config().epoch != epoch {
             simulated.disk.drop_uncommitted();
@@ -529,6 +539,7 @@ impl World {
         for action in out {
             self.node_does(id, action);
         }
+        self.propose_handover(id);
     }
 
     fn node_does(&mut self, id: NodeId, action: Action) {
