@@ -75,7 +75,7 @@ fn a_chain_behaves_like_one_disk() {
 fn finds(bug: Bug, expected: &[Broken]) {
     let mut others: BTreeMap<Broken, u64> = BTreeMap::new();
     // Few schedules have a client that still reads from a node that was cut off. This saves the search for the first.
-    let first = if bug == Bug::NoLease { 1299 } else { 0 };
+    let first = if bug == Bug::NoLease { 2367 } else { 0 };
     for seed in first..first + 3_000 {
         if let Some(broken) = run(seed, bug, false).broken {
             if expected.contains(&broken) {
