@@ -1,10 +1,15 @@
 //! Tests that whoever replays a log gets the data of the reads that it has by reference.
 
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+
 use lockstep_hypervisor::status::{Role, Status};
 use lockstep_replication::phase::Phase;
 use lockstep_testbed::pair::words;
 use lockstep_testbed::process::{Process, lockstep, run};
 use lockstep_testbed::store::Store;
+use nix::sys::signal::Signal;
 use serde_json::Value;
 use support::console::reports;
 use support::load::kills;
@@ -16,15 +21,38 @@ use crate::machine_log::goes_on;
 use crate::nodes;
 
 const MIB: u64 = 1 << 20;
+const BLOCK: usize = 4096;
 
 /// Boots a guest that reads a volume of random data for ever. Its host makes no snapshots for its work.
 fn reader(store: &Store) -> Logged {
+    reader_with(store, "")
+}
+
+/// The same with more options for both replicas.
+fn reader_with(store: &Store, options: &str) -> Logged {
     let (image, mut random) = (store.files.path().join("image"), Random::new(seed()));
     std::fs::write(&image, Vec::from_iter((0..MIB / 2).flat_map(|_| random.next_u64().to_le_bytes()))).unwrap();
     store.has_copies(3).unwrap();
     run(&format!("qemu-img convert -n -f raw -O raw {} {}", image.display(), store.nbd(0))).unwrap();
     let guest = Setup::of("disk bench read size=131072 depth=2 operations=1000000000");
-    Logged::start(store, Setup { options: words("--disk chain://v --snapshot-after 1h"), ..guest }, "")
+    let options = words(&format!("--disk chain://v --snapshot-after 1h {options}"));
+    Logged::start(store, Setup { options, ..guest }, "")
+}
+
+/// Damages another third of the [reader]'s blocks on each node.
+fn damage_every_copy(store: &Store) {
+    let image = std::fs::read(store.files.path().join("image")).unwrap();
+    for (index, node) in store.nodes.iter().enumerate() {
+        let (path, mut chosen) =
+            (node.data.join("blocks"), BTreeSet::<_>::from_iter(image.chunks(BLOCK).skip(index).step_by(3)));
+        let file = File::options().write(true).open(&path).unwrap();
+        for (slot, block) in std::fs::read(&path).unwrap().chunks(BLOCK).enumerate() {
+            if chosen.remove(block) {
+                file.write_all_at(&[!block[0]], (slot * BLOCK) as u64).unwrap();
+            }
+        }
+        assert_eq!(chosen.len(), 0, "blocks that were not found");
+    }
 }
 
 fn referenced(status: &Status) -> u64 {
@@ -71,6 +99,38 @@ fn backups_and_restores_read_from_the_copies_that_are_left() {
     // While a node is down, a new primary logs by value. So these bytes are those of its replay.
     let replayed = |status: &Status| (status.role == Role::Unprotected).then(|| referenced(status));
     assert!(reports(&vm.hosts[0].1, "the end of the restore", replayed) > 0);
+}
+
+#[test]
+fn a_restore_and_its_new_backup_get_the_data_although_no_copy_is_whole() {
+    let store = nodes::start(None, "4M");
+    let mut vm = reader(&store);
+    refers_durably(&vm.hosts[0].1);
+    // Its own reads would repair the blocks.
+    vm.hosts[0].1.signal(Signal::SIGSTOP);
+    damage_every_copy(&store);
+    vm.loses_all(1);
+    let replayed = |status: &Status| (status.role == Role::Unprotected).then(|| referenced(status));
+    assert!(reports(&vm.hosts[0].1, "the end of the restore", replayed) > 0);
+    vm.joins();
+    refers(&vm.hosts[1].1);
+}
+
+#[test]
+fn the_last_seconds_of_a_backup_replay_without_the_nodes() {
+    let (mut store, directory) = (nodes::start(None, "4M"), tempfile::tempdir().unwrap());
+    let mut vm = reader_with(&store, &format!("--keep-last 1s --recordings {}", directory.path().display()));
+    vm.joins();
+    let backup = &vm.hosts[1].1;
+    reports(backup, "a stretch", |status| status.stretch.filter(|stretch| stretch.length_ms >= 500));
+    refers(backup);
+    let command = |line: &[&str]| Process::start("command", lockstep(line.iter().copied()), None)?.succeeds();
+    // A guest that is faster than the snapshots loses its stretch now and then.
+    let said = eventually("a recording", || command(&["save", &backup.control().unwrap()]).ok());
+    store.nodes.iter_mut().for_each(|node| node.process.kill());
+    let recording = said.trim_end().split_once(": saved ").expect("the answer names the file").1;
+    command(&["replay", recording]).unwrap();
+    assert!(command(&["log", recording, "--summary"]).unwrap().contains("\ndisk "));
 }
 
 #[test]
