@@ -1,4 +1,4 @@
-//! Options of sockets.
+//! Sockets, and their options.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, ToSocketAddrs};
 
 use crate::Service;
@@ -16,6 +17,11 @@ const SILENCE: Duration = Duration::from_secs(10);
 const TAKING_TIME: Duration = Duration::from_secs(10);
 /// A larger backlog stays in the process, where urgent messages can pass it. The kernel would take megabytes.
 pub const MAX_UNSENT_BYTES: u32 = 256 << 10;
+
+/// Any kind of connection.
+pub trait Duplex: AsyncRead + AsyncWrite + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
 /// A new connection to a service.
 pub async fn connect(address: impl ToSocketAddrs, service: Service) -> io::Result<TcpStream> {

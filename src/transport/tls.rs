@@ -31,7 +31,7 @@ use crate::deferral::{self, Deferral};
 use crate::invitation::Reception;
 use crate::pacing::Pacer;
 use crate::roster::{self, Roster};
-use crate::stream::Duplex;
+use crate::socket::Duplex;
 use crate::{Flaw, Role, Service, Stream, Traffic, TrustError};
 
 /// rustls asks the socket for 4 KiB at a time. This buffer makes that fewer system calls.
