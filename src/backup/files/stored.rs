@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::io;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
@@ -11,6 +12,8 @@ use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_cluster::files::images;
 use lockstep_compose::{FileSource, Inputs, Project, Source, Stored};
 use lockstep_hypervisor::files::create_private_directory;
+use lockstep_image::delta::DeltaFile;
+use lockstep_image::file::Part;
 use lockstep_image::roots::RootId;
 use lockstep_image::tree::{Node, NodeId, ROOT, Tree};
 use lockstep_image::unpack::unpack;
@@ -167,7 +170,12 @@ impl StoredFiles {
     /// Adds them to the directory of a backup, and returns their ID for its manifest.
     pub fn save(&self, directory: &Path) -> anyhow::Result<RootId> {
         let copy = directory.join(IN_BACKUP);
-        let saved = fs::copy(&self.file, &copy).and_then(|_| fs::File::open(&copy)?.sync_all());
+        // The file may be a delta, whose bases stay on this computer.
+        let saved = DeltaFile::open(&self.file).and_then(|image| {
+            let mut file = fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&copy)?;
+            io::copy(&mut Part::new(&image, 0, self.id.bytes), &mut file)?;
+            file.sync_all()
+        });
         saved.with_context(|| format!("cannot write {}", copy.display())).map(|()| self.id)
     }
 

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 
 use lockstep_compose::{Project, Source};
 use lockstep_image::bind;
+use lockstep_image::blocks::{Assembly, Hashes, Selected};
+use lockstep_image::delta::DeltaFile;
 use lockstep_image::roots::{RootId, Roots};
 use lockstep_image::store::Pulled;
 use lockstep_image::tree::{Kind, Node, Tree};
@@ -206,4 +208,32 @@ fn an_image_comes_back_from_under_its_mounts() {
     assert_eq!(first_difference(&uncovered, &image).unwrap(), None);
     mounted.insert(Path::new("/bin/program"), Node::file("newer".into()));
     assert!(pins.uncover("app", mounted).unwrap().is_none());
+}
+
+#[test]
+fn a_backup_has_the_files_that_a_version_borrows_from_an_earlier_one() {
+    let top = with(&[("shop/compose.yaml", "services: {app: {image: x, volumes: ['./film:/film:ro']}}")]);
+    let [folder, backup] = ["shop", "backup"].map(|name| top.path().join(name));
+    let blocks = (1..=MAX_MOUNT_BYTES * 3 / 4 / 4096).map(|number| number.to_le_bytes().repeat(512));
+    fs::write(folder.join("film"), Vec::from_iter(blocks).concat()).unwrap();
+    let [sent, fetched] = ["sent", "fetched"].map(|name| Roots::at(top.path().join(name)));
+    let fetch = |version: &str| {
+        fs::write(folder.join(".env"), format!("VERSION={version}")).unwrap();
+        let (id, file) = Folder::collect(&load(&source(&folder, &[]))).unwrap().write(&sent).unwrap();
+        let (image, copy) = (DeltaFile::open(&file).unwrap(), fetched.begin().unwrap());
+        let assembly = Assembly::plan(fetched.clone(), id, Hashes::of(&image, id.bytes).unwrap());
+        let [mut from, mut to] =
+            [image, copy.reopen().unwrap().into()].map(|file| Selected::new(file, id.bytes, assembly.missing()));
+        std::io::copy(&mut from, &mut to).unwrap();
+        assert!(assembly.finish(copy).unwrap());
+        fetched.path(id)
+    };
+    let [_, second] = ["1", "2"].map(fetch);
+    assert!(!DeltaFile::open(&second).unwrap().is_whole());
+
+    fs::create_dir(&backup).unwrap();
+    let id = StoredFiles::open("shop", 2, second).unwrap().save(&backup).unwrap();
+    let saved = backup.join("files.erofs");
+    assert_eq!(RootId::of(&saved).unwrap(), id);
+    assert_eq!(saved.metadata().unwrap().permissions().mode() & 0o777, 0o600);
 }
