@@ -124,7 +124,7 @@ fn a_lone_machine_refuses_a_damaged_image_or_makes_it_again() {
     // The agent's other images have the project's files.
     let all = format!("find /root /var/lib/lockstep -path {CACHE} -prune -o -path '*/images/*.img' -print");
     let agents = format!("$({all} | xargs grep -l 'the right text')");
-    computers.run("a", &format!("{}; {}", overwrite(&agents), compose("restart")));
+    computers.run("a", &format!("{}; {}; {}", compose("stop"), overwrite(&agents), compose("start")));
     reads_text(&compose("exec app cat /text"));
     computers.run("a", &format!("for file in {CACHE}/*.img; do {}; done", overwrite("$file")));
     computers.run("a", &compose("up -d --force-recreate"));

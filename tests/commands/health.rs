@@ -161,8 +161,10 @@ fn the_status_and_the_page_begin_with_the_services_when_an_application_or_a_host
     shows(&computers, STATUS, &["Both services are up.\n\nNAME ", "any one host"]);
 
     computers.run("a", "lockstep compose -f ~/blog up -d || true");
-    let down = "2 of 3 services are up. Down: blog-app.\nCause: VM blog-app: it does not run: ";
-    shows(&computers, STATUS, &[down, "booted again", "not the cluster", "any one host"]);
+    let down = "2 of 3 services are up. Down: blog-app.\nCause: VM blog-app: its service `app` is restarting. It has \
+                exited with status 1";
+    let step = "not the cluster. See why: lockstep compose -p blog logs app";
+    shows(&computers, STATUS, &[down, step, "any one host"]);
     computers.run("a", "lockstep compose -f ~/blog down");
     computers.run("a", "lockstep protect other --guest idle");
 

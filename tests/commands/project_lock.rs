@@ -4,12 +4,13 @@ use serde_json::json;
 use support::computers::{Computers, Terminal};
 use support::registry::{Image, Registry};
 
-/// `up` holds the lock while `app` waits for `db`, which is healthy only once it has a file.
+/// `up` holds the lock while `app` waits for `db`, which is healthy only once it has a file. A restart removes that.
 const FILE: &str = r#"
 x-small: &small {image: "busybox:1", mem_limit: 272m, stop_grace_period: 0s, command: sleep 999}
 services:
   db:
     <<: *small
+    tmpfs: [/tmp]
     healthcheck: {test: [CMD, test, -e, /tmp/ready], interval: 200ms, retries: 100000}
   app: {<<: *small, depends_on: {db: {condition: service_healthy}}}
 "#;
