@@ -66,11 +66,12 @@ fn refers(replica: &Process) {
     reports(replica, "reads by reference", |status| (referenced(status) > before + MIB).then_some(()));
 }
 
-/// The same, until those entries are durable. Returns a number after theirs.
+/// The same for the host that has booted the guest, until those entries are durable. Returns a number after theirs.
 #[track_caller]
 fn refers_durably(primary: &Process) -> u64 {
     refers(primary);
-    let entries = reports(primary, "its log", |status| Some(status.entries));
+    // `status.entries` lacks those that still wait for an output, as references may.
+    let entries = reports(primary, "its log", |status| Some(status.log_kinds.iter().map(|kind| kind.entries).sum()));
     reports(primary, "durable entries", |status| {
         (status.machine_log.as_ref()?.durable_entries >= entries).then_some(())
     });
