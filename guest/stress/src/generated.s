@@ -16,6 +16,9 @@ generated_has_avx:
     not ecx
     test ecx, 3 << 27                   // OSXSAVE, AVX
     sete al
+    movzx eax, al                       // a fault would save the rest of the answer, which may differ between back ends
+    xor ecx, ecx
+    xor edx, edx
     ret
 
 // fn(shared: &Shared, pattern: u64, has_avx: bool). Keeps the pattern in an x87 and a vector register, spins until
